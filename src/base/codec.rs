@@ -29,7 +29,8 @@ pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
     if value < 0x80 {
         return out.put_u8(value as u8);
     }
-    let (mut bytes, mut len) = ([0; 10], 0);
+    let mut bytes = [0; 10];
+    let mut len = 0;
     while value >= 0x80 {
         bytes[len] = value as u8 | 0x80;
         value >>= 7;

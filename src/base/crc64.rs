@@ -6,7 +6,8 @@ const fn table() -> [u64; 256] {
     let mut table = [0; 256];
     let mut at = 0;
     while at < 256 {
-        let (mut value, mut bit) = (at as u64, 0);
+        let mut value = at as u64;
+        let mut bit = 0;
         while bit < 8 {
             value = if value & 1 == 1 {
                 value >> 1 ^ 0x95AC_9329_AC4B_C9B5

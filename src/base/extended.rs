@@ -325,7 +325,8 @@ impl<'a> Decimal<'a> {
         let digits = self
             .digits()
             .fold(0u128, |value, digit| value * 10 + u128::from(digit - b'0'));
-        let (shift, divisor) = (digits.leading_zeros(), 10u128.pow(power));
+        let shift = digits.leading_zeros();
+        let divisor = 10u128.pow(power);
         let digits = digits << shift;
         (
             (digits / divisor) | u128::from(digits % divisor != 0),

@@ -31,7 +31,8 @@ pub fn read_string(dump: &[u8], at: usize) -> Option<(Bytes, usize)> {
 
 /// A length, and where it ends.
 fn read_length(dump: &[u8], at: usize) -> Option<(usize, usize)> {
-    let (first, rest) = (*dump.get(at)?, dump.get(at + 1..)?);
+    let first = *dump.get(at)?;
+    let rest = dump.get(at + 1..)?;
     match first {
         0..0x40 => Some((first.into(), at + 1)),
         0x40..0x80 => Some((
@@ -52,7 +53,8 @@ fn unpack(packed: &[u8], length: usize) -> Option<Bytes> {
     if length > MOST {
         return None;
     }
-    let (mut out, mut bytes) = (Vec::new(), packed.iter().copied());
+    let mut out = Vec::new();
+    let mut bytes = packed.iter().copied();
     while let Some(control) = bytes.next() {
         let control = usize::from(control);
         if control < 32 {

@@ -429,7 +429,8 @@ mod tests {
 
     #[test]
     fn a_version_that_was_superseded_before_it_came_stays_out() {
-        let (mut cell, mut clock) = (Cell::default(), Clock::new());
+        let mut cell = Cell::default();
+        let mut clock = Clock::new();
         cell.apply(&mut clock, None, &change(&[2], &[1]));
         assert!(!cell.apply(&mut clock, None, &change(&[1], &[])));
         assert_eq!(cell.dots().collect::<Vec<_>>(), [dot(2)]);
@@ -497,7 +498,8 @@ mod tests {
         let (mut mine, mut seen) = (cell([1]), clock([1]));
         mine.merge(&mut seen, None, &held, peer);
         assert_eq!(mine, cell([2]));
-        let (mut fresh, mut seen) = (Cell::default(), Clock::new());
+        let mut fresh = Cell::default();
+        let mut seen = Clock::new();
         fresh.merge(&mut seen, None, &held, peer);
         assert_eq!(fresh, cell([2]));
         assert!(seen.contains(dot(1)), "gone is seen");
@@ -506,7 +508,8 @@ mod tests {
     #[test]
     fn what_an_own_clear_hides_is_neither_taken_over_nor_replied() {
         let (held, known, hidden) = (cell([1, 2]), clock([1, 2]), clock([1]));
-        let (mut mine, mut seen) = (Cell::default(), Clock::new());
+        let mut mine = Cell::default();
+        let mut seen = Clock::new();
         mine.merge(
             &mut seen,
             Some(&hidden),

@@ -234,11 +234,9 @@ fn holds(intervals: &[(u64, u64)], low: u64, high: u64) -> bool {
 
 /// All of two lists of intervals.
 fn merged(one: &Intervals, other: &Intervals) -> Intervals {
-    let (mut all, mut one, mut other) = (
-        Intervals::new(),
-        one.iter().peekable(),
-        other.iter().peekable(),
-    );
+    let mut all = Intervals::new();
+    let mut one = one.iter().peekable();
+    let mut other = other.iter().peekable();
     loop {
         let next = match (one.peek(), other.peek()) {
             (Some(mine), Some(theirs)) if theirs < mine => other.next(),
@@ -334,7 +332,8 @@ mod tests {
     }
 
     fn model(parts: &[(u64, u64, u64)]) -> (Clock, BTreeSet<Dot>) {
-        let (mut clock, mut set) = (Clock::new(), BTreeSet::new());
+        let mut clock = Clock::new();
+        let mut set = BTreeSet::new();
         for (actor, low, more) in parts {
             let fresh = (*low..=low + more)
                 .filter(|n| set.insert(dot(*actor, *n)))

@@ -129,7 +129,8 @@ impl Context {
     pub fn read(body: Bytes) -> Decoded<Context> {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;
-        let (dots, seen) = (read_dots(&mut reader)?, Seen::read(&mut reader)?);
+        let dots = read_dots(&mut reader)?;
+        let seen = Seen::read(&mut reader)?;
         let clear = of_collection
             .then(|| Clock::read(&mut reader))
             .transpose()?;

@@ -152,7 +152,8 @@ impl Payload {
                 Payload::Share(CounterShare::of(read_optional_dot(reader)?, reader.i128()?))
             }
             SHARE_OF_SCORE => {
-                let (first, sum) = (read_optional_dot(reader)?, reader.u64()?.into());
+                let first = read_optional_dot(reader)?;
+                let sum = reader.u64()?.into();
                 let reached = Some(ScoreReached {
                     score: reader.u64()?,
                     beside: reader.u64()?,

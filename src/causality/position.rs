@@ -110,7 +110,8 @@ impl Position {
     }
 
     fn beside(&self, depth: usize, way: impl FnOnce(Step) -> Option<Step>) -> Option<Position> {
-        let (above, step) = (self.0.get(..depth)?, *self.0.get(depth)?);
+        let above = self.0.get(..depth)?;
+        let step = *self.0.get(depth)?;
         Some(Position(
             above.iter().copied().chain([way(step)?]).collect(),
         ))

@@ -49,9 +49,8 @@ pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     if let Some((_, reached)) = reached {
         return f64::from_bits(reached.score);
     }
-    let (seen, double) = (seen_over(row.iter()), |sum: i128| {
-        f64::from_bits(sum as u64)
-    });
+    let seen = seen_over(row.iter());
+    let double = |sum: i128| f64::from_bits(sum as u64);
     let added = counted(row.iter(), &seen)
         .map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
     added.fold(base.unwrap_or(0.0), add)
@@ -97,10 +96,8 @@ mod tests {
             beside: beside(row.versions(), None),
         };
         // 0.1 + 0.2 + 0.3 from the left; the share alone has 0.2 + 0.3.
-        let (mine, theirs) = (
-            share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3)),
-            share(2, 7, 1.0, reached(1.1)),
-        );
+        let mine = share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3));
+        let theirs = share(2, 7, 1.0, reached(1.1));
         row.insert(mine);
         assert_eq!(score_of(row.versions(), Some(0.1)), 0.600_000_000_000_000_1);
         row.insert(theirs);

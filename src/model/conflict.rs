@@ -71,17 +71,17 @@ impl Delta {
         if written.any(|version| !cell.holds(version.dot)) {
             return WriteOutcome::Replaced;
         }
-        match self.conflicts(change, cell, now) {
+        if !self.conflicts(change, cell, now) {
+            WriteOutcome::Stands
+        } else if cell
+            .versions()
+            .iter()
+            .any(|version| goes_on_from(version, change))
+        {
             // The versions in between have not arrived yet, but their writer had seen this one.
-            true if cell
-                .versions()
-                .iter()
-                .any(|version| goes_on_from(version, change)) =>
-            {
-                WriteOutcome::Replaced
-            }
-            true => WriteOutcome::Contested,
-            false => WriteOutcome::Stands,
+            WriteOutcome::Replaced
+        } else {
+            WriteOutcome::Contested
         }
     }
 }

@@ -174,21 +174,18 @@ impl<'a> Draft<'a> {
         sealer: &'a Sealer,
         context: DraftContext,
     ) -> Self {
-        let (rows, touched, places) = (SmallVec::new(), SmallVec::new(), HashMap::new());
-        let (looked, names_unissued, withdrew) = (false, false, false);
-        let (saved, saves) = (None, 0);
         Draft {
             row_source,
             sealer,
             context,
-            rows,
-            places,
-            touched,
-            looked,
-            names_unissued,
-            withdrew,
-            saved,
-            saves,
+            rows: SmallVec::new(),
+            places: HashMap::new(),
+            touched: SmallVec::new(),
+            looked: false,
+            names_unissued: false,
+            withdrew: false,
+            saved: None,
+            saves: 0,
         }
     }
 
@@ -574,9 +571,10 @@ impl<'a> Draft<'a> {
     }
 
     fn place_of(&self, key: &Bytes) -> Option<usize> {
-        match self.places.is_empty() {
-            true => self.rows.iter().position(|row| row.key == *key),
-            false => self.places.get(key).copied(),
+        if self.places.is_empty() {
+            self.rows.iter().position(|row| row.key == *key)
+        } else {
+            self.places.get(key).copied()
         }
     }
 }

@@ -256,7 +256,8 @@ pub trait Look {
         part: &KindSummary,
         past: Option<u64>,
     ) -> Result<Option<HeldKind>, Fault> {
-        let (kind, now) = (part.kind, self.now());
+        let kind = part.kind;
+        let now = self.now();
         let hidden_until = past.filter(|past| part.latest > *past);
         if !part.is_there() || (past.is_some() && hidden_until.is_none()) {
             return Ok(None);
@@ -421,10 +422,8 @@ pub trait Look {
         held: HeldKind,
         last: bool,
     ) -> Result<Option<Element>, Fault> {
-        let (kin, now) = (
-            RowKey::element(&self.head_row(key), held.kind.tag(), b""),
-            self.now(),
-        );
+        let kin = RowKey::element(&self.head_row(key), held.kind.tag(), b"");
+        let now = self.now();
         let known = self.outermost_row(&kin, last)?;
         Ok(known.and_then(|(row, cell)| {
             Some(Element {
@@ -439,7 +438,8 @@ pub trait Look {
         if held.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
         }
-        let (mut from, mut rank) = (Some(Bytes::new()), 0);
+        let mut from = Some(Bytes::new());
+        let mut rank = 0;
         while let Some(first) = from {
             let (page, next) = self.page_of(
                 key,
@@ -480,8 +480,11 @@ pub trait Look {
         let mut from = Some(Bytes::new());
         while let Some(place) = from {
             let limit = usize::try_from(left + 1).unwrap_or(PAGE).min(PAGE);
-            let (page, next) = match back {
-                false => self.page_of(
+            let (page, next) = if back {
+                let to = Some(&place[..]).filter(|place| !place.is_empty());
+                self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
+            } else {
+                self.page_of(
                     key,
                     held,
                     tag,
@@ -490,11 +493,7 @@ pub trait Look {
                         to: None,
                     },
                     limit,
-                )?,
-                true => {
-                    let to = Some(&place[..]).filter(|place| !place.is_empty());
-                    self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
-                }
+                )?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
                 return Ok(Some(element.name.clone()));

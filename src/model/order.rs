@@ -9,12 +9,13 @@ pub fn as_put<T>(rows: &mut [T], cell: impl Fn(&T) -> &Cell) {
     let first = |row: &T| cell(row).versions().iter().find_map(first_write);
     let writer = |row: &T| first(row).map(|(dot, _)| dot.actor);
     // Counters of several writers have nothing to do with each other: among them it counts when a row was last written.
-    match rows
+    if rows
         .windows(2)
         .all(|pair| writer(&pair[0]) == writer(&pair[1]))
     {
-        true => rows.sort_by_cached_key(|row| first(row).map(|(dot, _)| dot.counter)),
-        false => rows.sort_by_cached_key(|row| first(row).map(|(dot, stamp)| (stamp, dot))),
+        rows.sort_by_cached_key(|row| first(row).map(|(dot, _)| dot.counter))
+    } else {
+        rows.sort_by_cached_key(|row| first(row).map(|(dot, stamp)| (stamp, dot)))
     }
 }
 

@@ -83,7 +83,8 @@ pub fn find(
     to: &Bytes,
     skipped: u64,
 ) -> Result<Option<Bytes>, Fault> {
-    let (mut left, mut found) = (skipped, None);
+    let mut left = skipped;
+    let mut found = None;
     let page = usize::try_from(skipped).map_or(PAGE, |skipped| PAGE.min(skipped + 1));
     walk_by(row_source, from, to, page, |row| {
         if left == 0 {
@@ -117,7 +118,9 @@ pub fn at_rank_after<H: ?Sized>(
         (row, *by, shift - by)
     });
     let moved: Vec<(&Bytes, i64, i64)> = moved.collect();
-    let (mut low, mut high, mut last) = (0, moved.len(), None);
+    let mut low = 0;
+    let mut high = moved.len();
+    let mut last = None;
     while low < high {
         let middle = low.midpoint(high);
         let (row, by, shift) = moved[middle];

@@ -27,10 +27,8 @@ pub fn of_key(
     let mut anew = Vec::new();
     let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
     for tag in [Tag::HASH_ENDS, Tag::ZSET_INDEX, Tag::STREAM_PENDING] {
-        let (mut from, end) = (
-            Some(RowKey::element(head, tag, b"")),
-            RowKey::after_tag(head, tag),
-        );
+        let mut from = Some(RowKey::element(head, tag, b""));
+        let end = RowKey::after_tag(head, tag);
         while let Some(first) = from {
             let (rows, next) = row_source.range(&first, &end, PAGE)?;
             for (row, _) in rows {

@@ -99,7 +99,8 @@ impl RowKey {
 
     /// Where the client's key stands.
     fn key_at(row: &[u8]) -> Option<Range<usize>> {
-        let (mut at, mut len) = (9usize, 0usize);
+        let mut at = 9usize;
+        let mut len = 0usize;
         for shift in [0, 7, 14] {
             let byte = *row.get(at)?;
             at += 1;

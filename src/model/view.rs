@@ -59,7 +59,8 @@ pub trait RowSource {
     /// Rows of `[from, to)` of one key, descending. If there may be more, also returns the row
     /// before which to continue.
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let (mut rows, mut next) = (Vec::new(), Some(from.clone()));
+        let mut rows = Vec::new();
+        let mut next = Some(from.clone());
         while let Some(first) = next {
             let (page, rest) = self.range(&first, to, limit)?;
             rows.extend(page);
@@ -93,7 +94,8 @@ pub trait RowSource {
 
     /// All rows of `[from, to)` as they are now, of one key and likewise, whatever is written while they are read.
     fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let (mut rows, mut next) = (Vec::new(), Some(from.clone()));
+        let mut rows = Vec::new();
+        let mut next = Some(from.clone());
         while let Some(first) = next {
             let (page, rest) = self.range(&first, to, PAGE)?;
             rows.extend(page);
@@ -104,7 +106,8 @@ pub trait RowSource {
 
     /// Like `scroll`, in descending order.
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        let (mut rows, mut next) = (Vec::new(), Some(to.clone()));
+        let mut rows = Vec::new();
+        let mut next = Some(to.clone());
         while let Some(end) = next {
             let (page, rest) = self.range_back(from, &end, PAGE)?;
             rows.extend(page);

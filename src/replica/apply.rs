@@ -98,11 +98,13 @@ impl Replica {
         conflicts_at: Option<u64>,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
-        let (mut missed_updates, mut conflict) = (Vec::new(), false);
+        let mut missed_updates = Vec::new();
+        let mut conflict = false;
         if let Some(clear) = &delta.clear {
             self.receive_clear(state, delta.region, clear)?;
         }
-        let (mut row_update, mut gained) = (SmallVec::<[RowUpdate; 1]>::new(), Gained::default());
+        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        let mut gained = Gained::default();
         for (row, change) in in_order(&delta.rows) {
             let before = self.rows(state).head(row)?;
             let hides = self.hides_within(state, row, &row_update)?;
@@ -164,7 +166,8 @@ impl Replica {
                 .filter(|version| !before.holds(version.dot))
                 .cloned(),
         );
-        let (mut gained, hides) = (Gained::default(), self.hides(state, row)?);
+        let mut gained = Gained::default();
+        let hides = self.hides(state, row)?;
         let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
             return Ok(None);
@@ -189,7 +192,8 @@ impl Replica {
     ) -> Result<(), Fault> {
         let mut state = self.regions.lock(region);
         let before = self.rows(&state).head(row)?;
-        let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
+        let mut after = Cell::clone(&before);
+        let mut gained = Gained::default();
         for version in versions.filter(|version| !before.holds(version.dot)) {
             after.insert(version.clone());
             gained.push(version.dot);
@@ -357,20 +361,17 @@ impl Replica {
                 .syncs_in_flight
                 .note_gone(&gone_with(&row_update, &gained));
         }
-        let (heads, others, moved) = match row_update.iter().all(RowUpdate::is_alone) {
-            true => (row_update, Others::new(), Moved::new()),
-            false => self.with_summaries(state, row_update)?,
+        let (heads, others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
+            (row_update, Others::new(), Moved::new())
+        } else {
+            self.with_summaries(state, row_update)?
         };
-        let marks = heads.iter().map(
-            |RowUpdate {
-                 row, before, after, ..
-             }| {
-                (
-                    self.row_cache.hash(row),
-                    difference(self.hash_seed, row, before, after),
-                )
-            },
-        );
+        let marks = heads.iter().map(|head| {
+            (
+                self.row_cache.hash(&head.row),
+                difference(self.hash_seed, &head.row, &head.before, &head.after),
+            )
+        });
         let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
         for RowUpdate {
             row, before, after, ..
@@ -401,23 +402,14 @@ impl Replica {
             .hints
             .submit(of_heads.chain(of_others), &note(region, &gained), hint)?;
         state.last = ticket;
-        for (
-            RowUpdate {
-                token,
-                before,
-                after,
-                ..
-            },
-            (hash, difference),
-        ) in heads.into_iter().zip(marks)
-        {
+        for (head, (hash, difference)) in heads.into_iter().zip(marks) {
             state
                 .tree
-                .toggle(leaf_of(self.partitions, token), difference);
-            if state.count(token, &before, &after) {
+                .toggle(leaf_of(self.partitions, head.token), difference);
+            if state.count(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
-            self.row_cache.put_at(hash, after, ticket);
+            self.row_cache.put_at(hash, head.after, ticket);
         }
         let committed = self.committer.committed();
         for (row, after) in others {
@@ -508,7 +500,8 @@ type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
 /// Head rows first: what they clear goes before what comes with it.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
-    let (mut heads, mut others) = (rows, &rows[..0]);
+    let mut heads = rows;
+    let mut others = &rows[..0];
     if rows.len() > 1 && rows.iter().any(|(row, _)| !RowKey::is_head(row)) {
         others = rows;
         heads = rows;
@@ -571,7 +564,8 @@ fn changed_by(
         clear: hides,
     };
     // A dot is of one row: what others gained need not be looked through, which for a million rows would take for ever.
-    let (mut after, from) = (None, gained.len());
+    let mut after = None;
+    let from = gained.len();
     for dot in &change.superseded {
         if before.holds(*dot) {
             after.get_or_insert_with(|| before.clone()).remove(*dot);

@@ -134,10 +134,8 @@ impl Replica {
 
     fn copy_rows(&self, region: Region, state: &RegionState) -> CopiedRows {
         let (first, width) = span(self.partitions, region.partition);
-        let (from, to) = (
-            RowKey::bound(region.db, first),
-            RowKey::bound(region.db, first + width),
-        );
+        let from = RowKey::bound(region.db, first);
+        let to = RowKey::bound(region.db, first + width);
         let stored = self.store.scroll(Space::Data, &from, &to);
         let clear = state.clear.clone();
         let mut hiding = Hiding::default();

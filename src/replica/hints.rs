@@ -146,7 +146,9 @@ impl Hints {
         let Some(from) = from else {
             return Ok(Vec::new());
         };
-        let (mut hints, mut bytes, mut odd) = (Vec::new(), 0usize, None);
+        let mut hints = Vec::new();
+        let mut bytes = 0usize;
+        let mut odd = None;
         let visited = self.store.visit(
             Space::Hints,
             &key_of(owner, from),
@@ -278,7 +280,8 @@ impl Inner {
             return;
         };
         entry.gone = true;
-        let (bytes, partition) = (u64::from(entry.bytes), usize::from(entry.partition.0));
+        let bytes = u64::from(entry.bytes);
+        let partition = usize::from(entry.partition.0);
         self.bytes = self.bytes.saturating_sub(bytes);
         self.partitions
             .iter_mut()

@@ -92,13 +92,14 @@ impl IntakeGate {
         if self.retired.load(Ordering::Relaxed) {
             return Err(Fault::NoWrites("this node is stopping".into()));
         }
-        match self.committer.has_failed() {
-            true => Err(Fault::NoWrites(
+        if self.committer.has_failed() {
+            Err(Fault::NoWrites(
                 self.committer
                     .failed()
                     .map_or(String::new(), |error| error.to_string()),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

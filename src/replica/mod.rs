@@ -288,31 +288,16 @@ impl Replica {
             now,
             stamp: Stamp::at(now),
         };
+        let read_from = |rows: &mut dyn RowSource, state: Option<&RegionState>| {
+            read(&mut View::new(rows, &self.sealer, region.db, moment), state)
+        };
         match self.regions.existing_soon(region) {
-            Err(busy) => read(
-                &mut View::new(&mut Unread(Err(busy)), &self.sealer, region.db, moment),
-                None,
-            ),
-            Ok(Some(state)) if self.intake.check_stored(&state).is_err() => read(
-                &mut View::new(
-                    &mut Unread(self.intake.check_sound()),
-                    &self.sealer,
-                    region.db,
-                    moment,
-                ),
-                None,
-            ),
-            Ok(Some(state)) => {
-                let mut row_source = self.rows(&state);
-                read(
-                    &mut View::new(&mut row_source, &self.sealer, region.db, moment),
-                    Some(&state),
-                )
+            Err(busy) => read_from(&mut Unread(Err(busy)), None),
+            Ok(Some(state)) if self.intake.check_stored(&state).is_err() => {
+                read_from(&mut Unread(self.intake.check_sound()), None)
             }
-            Ok(None) => read(
-                &mut View::new(&mut NoRows, &self.sealer, region.db, moment),
-                None,
-            ),
+            Ok(Some(state)) => read_from(&mut self.rows(&state), Some(&state)),
+            Ok(None) => read_from(&mut NoRows, None),
         }
     }
 

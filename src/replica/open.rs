@@ -134,7 +134,8 @@ impl Replica {
 
     /// What the notes say that clocks gained since their records were written, or since the region was forgotten.
     fn replay(&self) -> Result<BTreeMap<Region, Clock>, ReplicaOpenError> {
-        let (mut noted, mut damage) = (BTreeMap::<Region, Clock>::new(), None);
+        let mut noted = BTreeMap::<Region, Clock>::new();
+        let mut damage = None;
         replay_notes(&*self.store, |batch, notes| {
             let read = clock_notes::read_notes(notes, |region, dots| match dots {
                 [] => drop(noted.remove(&region)),
@@ -176,7 +177,8 @@ impl Replica {
     }
 
     fn scan_rows(&self) -> Result<(), ReplicaOpenError> {
-        let (mut fault, mut latest) = (None, Stamp::default());
+        let mut fault = None;
+        let mut latest = Stamp::default();
         self.store.visit(
             Space::Data,
             &[],

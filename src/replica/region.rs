@@ -120,16 +120,13 @@ struct RowFacts {
 impl RegionState {
     /// A region never used before.
     pub fn new(life: &ActorLife) -> Self {
-        let state = RegionState {
+        RegionState {
             incarnation: life.nonce,
             skipped: life.skipped,
-            ..Self::default()
-        };
-        RegionState {
             actor: Some(life.actor),
             counter: life.floor,
             forgot: life.floor,
-            ..state
+            ..Self::default()
         }
     }
 
@@ -229,28 +226,23 @@ impl RegionState {
 
     /// Remembers a head row as long as there is something to be done about what ended its collections.
     pub fn note_ended(&mut self, row: &Bytes, head: &Cell) {
-        match head.is_ended() {
-            true => drop(self.ended.insert(row.clone())),
-            false if self.ended.is_empty() => {}
-            false => drop(self.ended.remove(row)),
+        if head.is_ended() {
+            self.ended.insert(row.clone());
+        } else if !self.ended.is_empty() {
+            self.ended.remove(row);
         }
     }
 
     /// What is left when the region is forgotten: its actor and counter (see rule 4 (handoff)).
     pub fn forgotten(&self) -> RegionState {
-        let incarnation = self.incarnation.wrapping_add(1);
-        let (skipped, forgot) = (self.skipped, self.counter);
-        let state = RegionState {
+        RegionState {
             actor: self.actor,
             counter: self.counter,
-            incarnation,
-            ..Self::default()
-        };
-        RegionState {
-            forgot,
-            skipped,
+            incarnation: self.incarnation.wrapping_add(1),
+            forgot: self.counter,
+            skipped: self.skipped,
             learned: self.counter,
-            ..state
+            ..Self::default()
         }
     }
 
@@ -421,11 +413,12 @@ fn facts(cell: &Cell) -> RowFacts {
             .any(|version| matches!(version.payload, Payload::CounterTombstone(_)));
     RowFacts {
         present,
-        expiring: match more {
-            true => next_end_of_head(cell, 0).is_some(),
-            false => visible
+        expiring: if more {
+            next_end_of_head(cell, 0).is_some()
+        } else {
+            visible
                 .as_ref()
-                .is_some_and(|visible| visible.deadline().ms().is_some()),
+                .is_some_and(|visible| visible.deadline().ms().is_some())
         },
         counter_tombstone,
         siblings: visible.is_some_and(|visible| visible.values().nth(1).is_some()),

@@ -105,16 +105,12 @@ impl Replica {
         }
         // What was kept a moment ago must be found in the store.
         self.committer.commit_pending();
-        let (from, to) = (
-            RowKey::element(head, Tag::SEEN, b""),
-            RowKey::after_tag(head, Tag::SEEN),
-        );
+        let from = RowKey::element(head, Tag::SEEN, b"");
+        let to = RowKey::after_tag(head, Tag::SEEN);
         let rows = self.store.range(Space::Data, &from, &to, limit);
         let rows = rows.map_err(|error| Fault::Store(error.to_string()))?;
-        let (mut seen, mut taken) = (
-            Vec::with_capacity(rows.len()),
-            Vec::with_capacity(rows.len()),
-        );
+        let mut seen = Vec::with_capacity(rows.len());
+        let mut taken = Vec::with_capacity(rows.len());
         for (row, raw) in &rows {
             let cell = decode(raw)?;
             let element = element_seen(head, row)

@@ -27,10 +27,13 @@ impl Replica {
             .regions
             .existing(region)
             .and_then(|state| state.clear.clone());
-        let (mut hiding, mut left) = (self.hiding_at(from, clear.as_ref())?, most);
+        let mut hiding = self.hiding_at(from, clear.as_ref())?;
+        let mut left = most;
         let mut from = Some(Bytes::copy_from_slice(from));
         while let Some(first) = from.take().filter(|first| first[..] < *to) {
-            let (mut stopped, mut fault, mut passed) = (None, None, 0);
+            let mut stopped = None;
+            let mut fault = None;
+            let mut passed = 0;
             let visited = self.store.visit(Space::Data, &first, to, &mut |row, raw| {
                 if is_index(row) {
                     passed += 1;

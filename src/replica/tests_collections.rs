@@ -383,14 +383,13 @@ const KEYS: [&str; 2] = ["a", "b"];
 impl World {
     pub fn new(seed: u64) -> World {
         let (stores, replicas) = (1..=3).map(new).unzip();
-        let (on_the_way, made, gone) = Default::default();
         World {
             rng: Rng::new(seed),
             stores,
             replicas,
-            on_the_way,
-            made,
-            gone,
+            on_the_way: Vec::new(),
+            made: BTreeMap::new(),
+            gone: BTreeSet::new(),
             actors: 3,
         }
     }
@@ -408,9 +407,10 @@ impl World {
         match what {
             12..=15 if !self.on_the_way.is_empty() => {
                 let at = self.rng.below(self.on_the_way.len() as u64) as usize;
-                let (to, delta) = match self.rng.chance(0.2) {
-                    true => self.on_the_way[at].clone(),
-                    false => self.on_the_way.swap_remove(at),
+                let (to, delta) = if self.rng.chance(0.2) {
+                    self.on_the_way[at].clone()
+                } else {
+                    self.on_the_way.swap_remove(at)
                 };
                 if self.rng.chance(0.7) {
                     apply(&self.replicas[to], &delta);

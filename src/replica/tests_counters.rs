@@ -50,10 +50,8 @@ impl Counters {
     /// Counts in several fields.
     fn count(&mut self, me: usize) {
         for _ in 0..self.world.rng.below(24) {
-            let (field, by) = (
-                self.world.rng.below(FIELDS).to_string(),
-                self.world.rng.below(9) as i64 - 3,
-            );
+            let field = self.world.rng.below(FIELDS).to_string();
+            let by = self.world.rng.below(9) as i64 - 3;
             let (_, told) = run(&self.world.replicas[me], |draft| {
                 draft.begin(KEY, Kind::Hash)?;
                 Ok(draft

@@ -28,7 +28,8 @@ pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
 #[test]
 fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_committed() {
     let (_, replica) = new(1);
-    let (mut rng, mut there) = (Rng::new(3), BTreeSet::new());
+    let mut rng = Rng::new(3);
+    let mut there = BTreeSet::new();
     for round in 0..300 {
         let names: Vec<String> = (0..rng.below(12))
             .map(|_| format!("{:03}", rng.below(400)))
@@ -68,12 +69,15 @@ fn places_in_a_large_collection_are_found_as_by_a_walk_also_in_what_is_not_commi
 #[test]
 fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
     let (_, replica) = new(1);
-    let (mut rng, mut there, mut turns) = (Rng::new(5), BTreeSet::new(), 0);
+    let mut rng = Rng::new(5);
+    let mut there = BTreeSet::new();
+    let mut turns = 0;
     let change = |there: &mut BTreeSet<String>, names: Vec<String>| {
         for name in names {
-            match there.remove(&name) {
-                true => remove(&replica, "k", &name).unwrap().0,
-                false => there.insert(name.clone()) && add(&replica, "k", &name).unwrap().0,
+            if there.remove(&name) {
+                remove(&replica, "k", &name).unwrap().0
+            } else {
+                there.insert(name.clone()) && add(&replica, "k", &name).unwrap().0
             };
         }
     };
@@ -108,10 +112,8 @@ fn check_places(
         assert!(there.is_empty());
         return Ok(());
     };
-    let (place, name) = (
-        rng.below(there.len() as u64 + 1),
-        format!("{:03}", rng.below(400)),
-    );
+    let place = rng.below(there.len() as u64 + 1);
+    let name = format!("{:03}", rng.below(400));
     let found = look.at_rank(b"k", held, SET.tag(), place)?;
     assert_eq!(
         found.as_deref(),

@@ -120,10 +120,12 @@ impl Ideal {
                 return;
             }
             free.retain_mut(|zone| {
-                let bound = match () {
-                    () if short >= over && zone.short(partitions) > 0 => zone.least,
-                    () if over >= short && zone.over(partitions) > 0 => zone.most,
-                    () => return true,
+                let bound = if short >= over && zone.short(partitions) > 0 {
+                    zone.least
+                } else if over >= short && zone.over(partitions) > 0 {
+                    zone.most
+                } else {
+                    return true;
                 };
                 let held = partitions * u128::from(bound);
                 zone.take(Level::of(zone.nodes.iter(), held, partitions));

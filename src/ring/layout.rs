@@ -120,10 +120,8 @@ impl Layout {
 
     /// The owners of a region: as many of its partition's, from the first on, as its database's N.
     pub fn owners_of(&self, region: Region) -> &[NodeId] {
-        let (owners, turned) = (
-            self.owners(region.partition),
-            self.has_turned(region.partition),
-        );
+        let owners = self.owners(region.partition);
+        let turned = self.has_turned(region.partition);
         let replicas = self
             .turning
             .as_ref()
@@ -240,9 +238,10 @@ impl Layout {
         let least = |db: Option<Db>| {
             let replicas = self.replicas.of(db.unwrap_or(Db::OWN));
             let least = self.least_moves_of(db, replicas, previous);
-            match replicas == self.replicas.most() {
-                true => least,
-                false => least.min(previous.moves_of(db, self).len() as u64),
+            if replicas == self.replicas.most() {
+                least
+            } else {
+                least.min(previous.moves_of(db, self).len() as u64)
             }
         };
         self.kinds(previous).map(least).sum()
@@ -368,7 +367,8 @@ impl Layout {
         region: Region,
         next: &Layout,
     ) -> impl Iterator<Item = (Option<NodeId>, NodeId)> {
-        let (old, new) = (self.owners_of(region), next.owners_of(region));
+        let old = self.owners_of(region);
+        let new = next.owners_of(region);
         let mut replaced = old.iter().filter(|owner| !new.contains(owner)).copied();
         let gained = new.iter().filter(|owner| !old.contains(owner));
         gained.map(move |&to| (replaced.next(), to))

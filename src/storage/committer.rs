@@ -544,7 +544,8 @@ impl Inner {
     /// False once stopping and nothing is left.
     fn sleep_until_pending(&self) -> bool {
         let mut queue = self.queue.lock();
-        let (mut seen, mut idle) = (queue.last, 0);
+        let mut seen = queue.last;
+        let mut idle = 0;
         while !queue.stopping && (queue.is_empty() || !self.is_for_the_thread(&mut queue, seen)) {
             idle = if seen == queue.last { idle + 1 } else { 0 };
             seen = queue.last;

@@ -431,7 +431,9 @@ impl Shared {
 
     /// Merges tables and makes room as long as the store is open.
     fn merge(&self) {
-        let (mut looked, mut written, mut looked_at) = (Instant::now(), 0, 0);
+        let mut looked = Instant::now();
+        let mut written = 0;
+        let mut looked_at = 0;
         while self.pause() && self.alive().is_ok() {
             let before = std::mem::replace(&mut written, self.wal.writer().len());
             if before == written && looked_at != written {
@@ -663,7 +665,8 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
 
 /// Makes the write-ahead log of a fresh directory, or reads the one that is there.
 fn open_wal(dir: &mut DataDir, tables: &Tables) -> Result<(Wal, Recovered), OpenError> {
-    let (place, boot) = (dir.wal(), boot_id());
+    let place = dir.wal();
+    let boot = boot_id();
     let recovered = if dir.is_fresh() {
         dir.make_wal()?;
         Recovered::none()

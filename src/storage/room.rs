@@ -58,10 +58,8 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_there_yet_has_the_room_of_the_one_that_it_will_lie_in() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, below) = (
-            Room::at(dir.path()).unwrap(),
-            Room::at(&dir.path().join("a/b")).unwrap(),
-        );
+        let here = Room::at(dir.path()).unwrap();
+        let below = Room::at(&dir.path().join("a/b")).unwrap();
         assert!(here.size > 0 && here.size == below.size && here.free <= here.size);
         assert_eq!(
             Room::at(Path::new("not-there")).unwrap().size,

@@ -42,10 +42,8 @@ impl HashTree {
 
     /// Adds the row of this hash, or takes it away if it is there. `leaf` counts modulo [`LEAVES`].
     pub fn toggle(&mut self, leaf: usize, hash: u128) {
-        let (branch, leaf) = (
-            leaf / LEAVES_PER_BRANCH % BRANCHES,
-            leaf % LEAVES_PER_BRANCH,
-        );
+        let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
+        let leaf = leaf % LEAVES_PER_BRANCH;
         let levels = self.0.get_or_insert_default();
         levels.leaves[branch][leaf] ^= hash;
         levels.branches[branch] ^= hash;
@@ -54,10 +52,8 @@ impl HashTree {
 
     /// Prefetches the hashes that [`toggle`](Self::toggle) changes.
     pub fn touch(&self, leaf: usize) -> u128 {
-        let (branch, leaf) = (
-            leaf / LEAVES_PER_BRANCH % BRANCHES,
-            leaf % LEAVES_PER_BRANCH,
-        );
+        let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;
+        let leaf = leaf % LEAVES_PER_BRANCH;
         self.0.as_ref().map_or(0, |levels| {
             levels.leaves[branch][leaf] ^ levels.branches[branch] ^ levels.root
         })

@@ -108,8 +108,10 @@ impl Wal {
             unsynced: Vec::new(),
             block: BytesMut::new(),
         };
-        let (dir, synced) = (dir.to_owned(), AtomicU64::new(found.last));
-        let (len, writer) = (AtomicU64::new(writer.len), Mutex::new(writer));
+        let dir = dir.to_owned();
+        let synced = AtomicU64::new(found.last);
+        let len = AtomicU64::new(writer.len);
+        let writer = Mutex::new(writer);
         Ok(Wal {
             dir,
             boot,
@@ -428,7 +430,8 @@ fn replay(
     found: &Found,
     last: &mut u64,
 ) -> Result<(Memtable, usize), crate::base::codec::DecodeError> {
-    let (mut memtable, mut at) = (Memtable::default(), HEADER_BYTES);
+    let mut memtable = Memtable::default();
+    let mut at = HEADER_BYTES;
     while let Some(frame) = segment::frame_at(&found.raw, at, found.header.salt) {
         if frame.sequence != last.saturating_add(1) {
             break;
@@ -470,7 +473,8 @@ fn judge(
     let Some(found) = segments.get(gap.segment) else {
         return Ok(None);
     };
-    let (name, at) = (name_of(found.header.number), gap.at);
+    let name = name_of(found.header.number);
+    let at = gap.at;
     if found.header.boot == boot || synced >= gap.missing {
         return Err(damaged(
             dir,

@@ -48,7 +48,9 @@ fn clears(seed: u64, keeping: Keeping, sweeping: Sweeping, wipes: bool) -> Outco
         ..Replica::new(actor)
     };
     let mut replicas: Vec<Replica> = (0..3).map(fresh).collect();
-    let (mut ghost, mut network, mut actors) = (Ghost::default(), Vec::new(), 100);
+    let mut ghost = Ghost::default();
+    let mut network = Vec::new();
+    let mut actors = 100;
     for _ in 0..120 {
         let (dice, me) = (rng.below(100), below(&mut rng, 3));
         let near = other(&mut rng, me, 3);

@@ -50,11 +50,9 @@ enum WriteOutcome {
 
 fn run(seed: u64, rule: Return) -> Outcome {
     let mut rng = Rng::new(seed);
-    let (mut machines, mut ghost, mut network) = (
-        Machine::some(3),
-        Ghost::default(),
-        Vec::<(usize, Told)>::new(),
-    );
+    let mut machines = Machine::some(3);
+    let mut ghost = Ghost::default();
+    let mut network = Vec::<(usize, Told)>::new();
     let mut backups: [Option<DiskImage>; 3] = Default::default();
     for _ in 0..200 {
         let me = below(&mut rng, 3);

@@ -55,7 +55,9 @@ fn syncs_that_go_on_while_the_stand_in_forgets_are_caught() {
 fn run(seed: u64, rule: Forgets) -> Outcome {
     let mut rng = Rng::new(seed);
     let mut machines = Machine::some(4);
-    let (mut ghost, mut network, mut syncs) = (Ghost::default(), Vec::new(), Vec::new());
+    let mut ghost = Ghost::default();
+    let mut network = Vec::new();
+    let mut syncs = Vec::new();
     for _ in 0..250 {
         let me = below(&mut rng, 4);
         match rng.below(100) {

@@ -205,7 +205,9 @@ fn join(seed: u64, rules: Rules) -> Outcome {
         })
         .collect();
     let mut ghost = Ghost::default();
-    let (mut network, mut syncs, mut contexts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut network = Vec::new();
+    let mut syncs = Vec::new();
+    let mut contexts = Vec::new();
     for _ in 0..400 {
         let me = [0, 0, 1, 1, 2, 2, 3, 4][below(&mut rng, 8)];
         let row = (rng.below(2) as u8, rng.below(3) as u8);

@@ -52,10 +52,12 @@ impl Ghost {
             .filter(|dot| !self.gone.contains(dot))
             .copied()
             .collect();
-        match () {
-            () if !wanted.is_subset(live) => Err("lost"),
-            () if !live.is_subset(&wanted) => Err("resurrected"),
-            () => Ok(()),
+        if !wanted.is_subset(live) {
+            Err("lost")
+        } else if !live.is_subset(&wanted) {
+            Err("resurrected")
+        } else {
+            Ok(())
         }
     }
 }
@@ -115,7 +117,9 @@ fn a_key_range_that_is_skipped_is_caught() {
 
 /// Two replicas that hear of each other by nothing but syncs, which go on while both are written to.
 fn diverge(seed: u64, skips: bool) -> Outcome {
-    let (mut rng, machines, mut ghost) = (Rng::new(seed), Machine::some(2), Ghost::default());
+    let mut rng = Rng::new(seed);
+    let machines = Machine::some(2);
+    let mut ghost = Ghost::default();
     let mut syncs: Vec<(usize, Sync)> = Vec::new();
     for _ in 0..120 {
         let me = rng.below(2) as usize;
@@ -174,11 +178,9 @@ fn a_pull_from_a_program_that_names_no_key_range_brings_them_too() {
 fn parts(seed: u64, by_row: bool) -> Outcome {
     let (mut rng, [mine, theirs]) = (Rng::new(seed), [1, 2].map(Machine::new));
     for key in 0..1 + rng.below(4) {
-        let (key, members, mut from) = (
-            [b'a' + key as u8],
-            [100, 1_000, 4_000][rng.below(3) as usize],
-            0,
-        );
+        let key = [b'a' + key as u8];
+        let members = [100, 1_000, 4_000][rng.below(3) as usize];
+        let mut from = 0;
         while from < members {
             let to = (from + [1, 5, 40, 300][rng.below(4) as usize]).min(members);
             let (_, told) = theirs

@@ -62,7 +62,9 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 
 /// What real replicas make of a history: all their deltas, in the order of making.
 fn deltas(history: &[Step]) -> Vec<Delta> {
-    let (mut replicas, mut made, mut contexts) = (Replica::some(3), Vec::new(), Vec::new());
+    let mut replicas = Replica::some(3);
+    let mut made = Vec::new();
+    let mut contexts = Vec::new();
     for Step { at, row, event } in history {
         let me = &mut replicas[*at];
         match event {

@@ -214,7 +214,6 @@ impl World {
             } else {
                 0
             };
-        let (asked, found) = (BTreeSet::new(), BTreeSet::new());
         self.doing.push(Doing {
             by,
             wakes,
@@ -222,8 +221,8 @@ impl World {
             row,
             must,
             to_ask,
-            asked,
-            found,
+            asked: BTreeSet::new(),
+            found: BTreeSet::new(),
         });
     }
 

@@ -45,8 +45,10 @@ struct Sync {
 
 fn lossy_network(seed: u64) -> Outcome {
     let mut rng = Rng::new(seed);
-    let (mut replicas, mut ghost) = (Replica::some(3), Ghost::default());
-    let (mut network, mut syncs) = (Vec::new(), Vec::new());
+    let mut replicas = Replica::some(3);
+    let mut ghost = Ghost::default();
+    let mut network = Vec::new();
+    let mut syncs = Vec::new();
     for _ in 0..300 {
         let (dice, me) = (rng.below(100), below(&mut rng, 3));
         match dice {
@@ -134,7 +136,9 @@ enum Disks {
 
 fn failing_disks(seed: u64, rule: Disks) -> Outcome {
     let mut rng = Rng::new(seed);
-    let (mut replicas, mut ghost, mut network) = (Replica::some(3), Ghost::default(), Vec::new());
+    let mut replicas = Replica::some(3);
+    let mut ghost = Ghost::default();
+    let mut network = Vec::new();
     let mut disks: [Option<(Snapshot, u64)>; 3] = Default::default();
     let mut actors = 100;
     for _ in 0..300 {

@@ -97,7 +97,8 @@ fn change(seed: u64, rules: Rules) -> Outcome {
         rules,
     };
     let mut coordinator = Replica::new(9);
-    let (mut writes, mut to_sync) = (Vec::new(), shuffled(&mut rng));
+    let mut writes = Vec::new();
+    let mut to_sync = shuffled(&mut rng);
     to_sync.truncate(rules.synced);
     for at in 0..40u8 {
         match rng.below(100) {

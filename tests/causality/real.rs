@@ -232,10 +232,12 @@ impl Ghost {
     /// Whether exactly those versions live that nothing superseded.
     pub fn judge(&self, live: &BTreeSet<Dot>) -> Outcome {
         let wanted: BTreeSet<Dot> = self.made.difference(&self.gone).copied().collect();
-        match () {
-            () if !wanted.is_subset(live) => Err("lost"),
-            () if !live.is_subset(&wanted) => Err("resurrected"),
-            () => Ok(()),
+        if !wanted.is_subset(live) {
+            Err("lost")
+        } else if !live.is_subset(&wanted) {
+            Err("resurrected")
+        } else {
+            Ok(())
         }
     }
 }
@@ -319,23 +321,22 @@ impl Sync {
         let key_ranges = differed
             .iter()
             .map(|(leaf, _)| me.replica.key_range_of_leaf(REGION, *leaf));
-        let (comparison, traffic) = (Comparison::of(key_ranges), Traffic::default());
+        let comparison = Comparison::of(key_ranges);
         let peer = Arc::new(snapshot);
         let pulling = me.replica.begin_pull(REGION, &peer);
-        let (checks, flaw) = (false, None);
         Ok(Sync {
             peer,
             pulling,
             differed,
-            checks,
-            flaw,
+            checks: false,
+            flaw: None,
             mine,
             comparison,
             page: 1,
             blind: false,
             skips: false,
             by_row: false,
-            traffic,
+            traffic: Traffic::default(),
         })
     }
 
@@ -412,11 +413,10 @@ impl Sync {
 
     /// Whether all rows have come; what has not is put back.
     fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
-        let (due, leaves) = (
-            self.pulling.due(),
-            me.replica.unlike(REGION, &self.differed),
-        );
-        let (mut missing, mut next) = (Vec::new(), Some(Bytes::new()));
+        let due = self.pulling.due();
+        let leaves = me.replica.unlike(REGION, &self.differed);
+        let mut missing = Vec::new();
+        let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let held = peer.replica.held(REGION, &leaves, &from, &due)?;
             missing.extend(self.pulling.missing(&held.rows)?);
@@ -431,7 +431,8 @@ impl Sync {
     }
 
     fn count(&mut self, key_ranges: Vec<Described>, found: &RangeFindings) {
-        let (mut asked, mut answered) = (BytesMut::new(), BytesMut::new());
+        let mut asked = BytesMut::new();
+        let mut answered = BytesMut::new();
         self.traffic.read += rows_said(&key_ranges);
         Request::Compare {
             region: REGION,

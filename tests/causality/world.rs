@@ -405,10 +405,12 @@ impl Ghost {
             .filter(|dot| !self.gone.contains(dot))
             .copied()
             .collect();
-        match () {
-            () if !wanted.is_subset(live) => Err("lost"),
-            () if !live.is_subset(&wanted) => Err("resurrected"),
-            () => Ok(()),
+        if !wanted.is_subset(live) {
+            Err("lost")
+        } else if !live.is_subset(&wanted) {
+            Err("resurrected")
+        } else {
+            Ok(())
         }
     }
 }

@@ -335,10 +335,8 @@ impl Draft<'_> {
             return Ok(ended.len());
         }
         let (head, now) = (self.head_row(key), self.now());
-        let (mut from, end) = (
-            RowKey::element(&head, held.kind.tag(), b""),
-            RowKey::after_tag(&head, held.kind.tag()),
-        );
+        let mut from = RowKey::element(&head, held.kind.tag(), b"");
+        let end = RowKey::after_tag(&head, held.kind.tag());
         let mut reaped = 0;
         while reaped < PAGE {
             let (rows, next) = self.rows(&from, &end, PAGE)?;
@@ -539,10 +537,8 @@ impl Draft<'_> {
             .filter(|row| RowKey::is_of(&row.key, &head));
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
-        let (mut from, end) = (
-            Some(head.clone()).filter(|_| !self.has_cleared(&head)),
-            RowKey::after_key(&head),
-        );
+        let mut from = Some(head.clone()).filter(|_| !self.has_cleared(&head));
+        let end = RowKey::after_key(&head);
         loop {
             for (row, cell) in page {
                 let tag = RowKey::split(&row).map(|(tag, _)| tag);

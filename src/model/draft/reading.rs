@@ -65,11 +65,9 @@ impl Draft<'_> {
 
     /// What the draft makes of the order of the rows that are kin to `row`.
     fn moves(&self, row: &Bytes) -> Moves {
-        let (mut moves, cleared, tag) = (
-            Moves::new(),
-            self.is_cleared(row),
-            RowKey::split(row).map(|(tag, _)| tag),
-        );
+        let mut moves = Moves::new();
+        let cleared = self.is_cleared(row);
+        let tag = RowKey::split(row).map(|(tag, _)| tag);
         let mut moved = |said: Option<Said>, by: i64| {
             let placed = said.filter(|(row, cell)| {
                 RowKey::split(row).map(|(tag, _)| tag) == tag && has_place(cell)

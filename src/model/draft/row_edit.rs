@@ -195,7 +195,8 @@ impl Edit<'_> {
 
     /// Remembers the sums of shares that had been removed and went on.
     pub(super) fn take_off(&mut self, seen: &Seen) {
-        let (versions, mut torn) = (self.row.cell.versions(), seen.clone());
+        let versions = self.row.cell.versions();
+        let mut torn = seen.clone();
         let known = seen_over(versions.iter());
         torn.retain(|share| {
             let removed = seen.of(share).map_or(0, |(counter, _)| counter);

@@ -107,7 +107,8 @@ impl<'a> Draft<'a> {
         let Some(saved) = &self.saved else {
             return Vec::new();
         };
-        let (mut changed, mut places) = (Vec::<Became>::new(), BTreeMap::new());
+        let mut changed = Vec::<Became>::new();
+        let mut places = BTreeMap::new();
         for (at, before) in &saved.rows {
             let Some(head) = RowKey::head_of(&before.key) else {
                 continue;
@@ -141,10 +142,8 @@ impl<'a> Draft<'a> {
             .filter(|(save, _)| *save == self.saves)
             .and_then(|(_, place)| saved.rows.get(place));
         let before = kept.map_or(now, |(_, row)| row);
-        let (before, after) = (
-            facts_of(before, &saved.touched),
-            facts_of(now, &self.touched),
-        );
+        let before = facts_of(before, &saved.touched);
+        let after = facts_of(now, &self.touched);
         Some(Became {
             head,
             before,

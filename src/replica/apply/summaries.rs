@@ -40,13 +40,12 @@ impl Replica {
                         continue;
                     };
                     let head = self.rows(state).head(&row)?;
-                    let (before, after, touched) = (head.clone(), head, SmallVec::new());
                     keys.add(OneKey {
                         row,
                         token: row_update.token,
-                        before,
-                        after,
-                        touched,
+                        before: head.clone(),
+                        after: head,
+                        touched: SmallVec::new(),
                     })
                 }
             };
@@ -67,7 +66,9 @@ impl Replica {
                 }),
             }
         }
-        let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
+        let mut heads = SmallVec::new();
+        let mut others = SmallVec::new();
+        let mut moved = Moved::new();
         let ranked = !state.ranks.borrow().is_empty();
         for OneKey {
             row,
@@ -160,9 +161,10 @@ impl Keys {
     /// The key that a row is of, if another of its rows was met.
     fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
         let last = self.list.len().checked_sub(1)?;
-        let at = match RowKey::is_of(row, &self.list.get(last)?.row) {
-            true => last,
-            false => *self.places.get(&RowKey::head_of(row)?)?,
+        let at = if RowKey::is_of(row, &self.list.get(last)?.row) {
+            last
+        } else {
+            *self.places.get(&RowKey::head_of(row)?)?
         };
         self.list.get_mut(at)
     }

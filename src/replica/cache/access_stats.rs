@@ -81,14 +81,16 @@ impl AccessStats {
         let (Some(place), tag) = self.place(db, key) else {
             return;
         };
-        let (old, at) = (Place::of(place.load(Relaxed)), seconds(now_ms));
-        let new = match self.counted.load(Relaxed) {
-            true => self.counted_on(old, tag, at),
-            false => Place {
+        let old = Place::of(place.load(Relaxed));
+        let at = seconds(now_ms);
+        let new = if self.counted.load(Relaxed) {
+            self.counted_on(old, tag, at)
+        } else {
+            Place {
                 tag,
                 counter: INITIAL,
                 at,
-            },
+            }
         };
         if new != old {
             place.store(new.packed(), Relaxed);
@@ -138,18 +140,20 @@ impl AccessStats {
         let steps = u64::from(counter.saturating_sub(INITIAL)).saturating_mul(STEEPNESS);
         let draw = xxh3_64_with_seed(&tag.to_be_bytes(), self.draws.fetch_add(1, Relaxed));
         let moves = draw.is_multiple_of(steps.saturating_add(1));
-        match old.tag == tag {
-            true => Place {
+        if old.tag == tag {
+            Place {
                 tag,
                 counter: counter.saturating_add(moves.into()),
                 at,
-            },
-            false if moves => Place {
+            }
+        } else if moves {
+            Place {
                 tag,
                 counter: INITIAL,
                 at,
-            },
-            false => old,
+            }
+        } else {
+            old
         }
     }
 

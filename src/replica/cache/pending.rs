@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn rows_stay_until_what_they_were_last_submitted_with_is_committed() {
-        let (mut pending, cell) = (PendingRows::default(), Arc::<Cell>::default());
+        let mut pending = PendingRows::default();
+        let cell = Arc::<Cell>::default();
         pending.put("b".into(), Some(cell.clone()), Ticket(1), Ticket(0));
         pending.put("a".into(), Some(cell.clone()), Ticket(2), Ticket(0));
         pending.put("b".into(), None, Ticket(3), Ticket(0));

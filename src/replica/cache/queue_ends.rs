@@ -207,7 +207,8 @@ impl CachedEnd {
         match &self.rest {
             Some(rest) if taken.len() == self.rows.len() && !is_over(rest) => {
                 let count = self.reads.max(limit - taken.len());
-                let (rest, far) = (rest.clone(), self.far.clone());
+                let rest = rest.clone();
+                let far = self.far.clone();
                 Err(if self.side == QueueEnd::First {
                     (rest, far, count)
                 } else {
@@ -354,12 +355,10 @@ mod tests {
 
     #[test]
     fn only_what_reaches_to_an_end_is_answered_from_it() {
-        let (mut queue_ends, there) = (
-            QueueEndCache::default(),
-            (0..9)
-                .map(|name| row(b"k", &[name]))
-                .collect::<BTreeSet<_>>(),
-        );
+        let mut queue_ends = QueueEndCache::default();
+        let there = (0..9)
+            .map(|name| row(b"k", &[name]))
+            .collect::<BTreeSet<_>>();
         let (kin, end) = (row(b"k", b""), end_of(&row(b"k", b"")));
         assert!(
             queue_ends.of(QueueEnd::First, &kin, &end).is_none(),

@@ -391,7 +391,9 @@ fn counted(
         first: Bytes::copy_from_slice(first),
         rows,
     };
-    let (mut chunks, mut left, mut rest) = (vec![chunk(from, 0)], most, None);
+    let mut chunks = vec![chunk(from, 0)];
+    let mut left = most;
+    let mut rest = None;
     walk(row_source, from, to, |row| {
         if left == 0 {
             rest = Some(Bytes::copy_from_slice(row));

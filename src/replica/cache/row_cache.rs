@@ -164,7 +164,8 @@ impl RowCache {
             complete: complete.clone(),
         };
         let count = (items / SHARD_ROWS).clamp(1, SHARDS).next_power_of_two();
-        let (items, bytes) = (items / count, bytes / count as u64);
+        let items = items / count;
+        let bytes = bytes / count as u64;
         let shard = |_| {
             Shard(RwLock::new(Cache::with(
                 items,
@@ -175,22 +176,16 @@ impl RowCache {
             )))
         };
         let shards = (0..count).map(shard).collect();
-        let (misses, draws) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (hits, access_stats, stream_block) = (
-            Lanes::default(),
-            AccessStats::default(),
-            AtomicU64::new(100),
-        );
         RowCache {
             shards,
             committer,
             seed,
             complete,
-            hits,
-            misses,
-            draws,
-            access_stats,
-            stream_block,
+            hits: Lanes::default(),
+            misses: AtomicU64::new(0),
+            draws: AtomicU64::new(0),
+            access_stats: AccessStats::default(),
+            stream_block: AtomicU64::new(100),
         }
     }
 
@@ -407,17 +402,19 @@ impl RowSource for RegionRows<'_> {
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         let state = self.state;
-        match self.is_large(row)? {
-            true => state.ranks.borrow_mut().rank(self, row),
-            false => rank::walked(self, row),
+        if self.is_large(row)? {
+            state.ranks.borrow_mut().rank(self, row)
+        } else {
+            rank::walked(self, row)
         }
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let state = self.state;
-        match self.is_large(kin)? {
-            true => state.ranks.borrow_mut().at_rank(self, kin, rank),
-            false => rank::found(self, kin, rank),
+        if self.is_large(kin)? {
+            state.ranks.borrow_mut().at_rank(self, kin, rank)
+        } else {
+            rank::found(self, kin, rank)
         }
     }
 
@@ -511,10 +508,8 @@ impl RegionRows<'_> {
                 row_hash(self.cache.seed, row, cell)
             });
         };
-        let (mut from, end) = (
-            RowKey::element(row, Kind::Hash.tag(), b""),
-            RowKey::after_key(row),
-        );
+        let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
+        let end = RowKey::after_key(row);
         // There may be as many of them as rows.
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {

@@ -77,7 +77,8 @@ impl Replica {
         }
         // What was counted until now must be found in the store.
         self.committer.commit_pending();
-        let (mut keys, mut doubtful) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut doubtful = Vec::new();
         for token in due {
             self.walk(region, token.raw(), token.raw() + 1, |_, key, cell| {
                 let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
@@ -117,10 +118,8 @@ impl Replica {
         let head = RowKey::head(region.db, key);
         let mut rows = self.rows(&state);
         let before = rows.head(&head)?;
-        let (from, to) = (
-            RowKey::element(&head, Tag::HASH_ENDS, b""),
-            RowKey::after_tag(&head, Tag::HASH_ENDS),
-        );
+        let from = RowKey::element(&head, Tag::HASH_ENDS, b"");
+        let to = RowKey::after_tag(&head, Tag::HASH_ENDS);
         let (first, more) = rows.range(&from, &to, 1)?;
         let first = match (first.into_iter().next(), more) {
             (Some((row, _)), _) => RowKey::element_of(&row)
@@ -378,7 +377,8 @@ impl Replica {
     ) -> Result<(), Fault> {
         let (start, width) = span(self.partitions, region.partition);
         let bound = |token| RowKey::bound(region.db, token);
-        let (mut from, end) = (Some(bound(from.max(start))), bound(to.min(start + width)));
+        let mut from = Some(bound(from.max(start)));
+        let end = bound(to.min(start + width));
         while let Some(first) = from.take() {
             from = self.walk_until_many(region, &first, &end, &mut each)?;
         }
@@ -399,7 +399,9 @@ impl Replica {
         self.intake.check_stored(&state)?;
         let clear = state.clear.clone();
         drop(state);
-        let (mut failed, mut passed, mut next) = (None, 0, None);
+        let mut failed = None;
+        let mut passed = 0;
+        let mut next = None;
         let visited = self.store.visit(Space::Data, first, end, &mut |row, raw| {
             if !RowKey::is_head(row) {
                 passed += 1;

@@ -50,7 +50,9 @@ impl Replica {
         from: &Bytes,
         due: &Clock,
     ) -> Result<HeldVersions, Fault> {
-        let (mut rows, mut next, mut left) = (DueRows::new(), None, READ);
+        let mut rows = DueRows::new();
+        let mut next = None;
+        let mut left = READ;
         for leaf in leaves {
             let key_range = self.key_range_of_leaf(region, *leaf);
             if key_range.to <= *from {
@@ -94,10 +96,8 @@ impl Replica {
     /// The leaves among these, each with its hash at a peer, that are not the same here now.
     pub fn unlike(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
         let is_same = |(leaf, hash): &(u16, u128)| {
-            let (branch, at) = (
-                usize::from(*leaf) / LEAVES_PER_BRANCH,
-                usize::from(*leaf) % LEAVES_PER_BRANCH,
-            );
+            let branch = usize::from(*leaf) / LEAVES_PER_BRANCH;
+            let at = usize::from(*leaf) % LEAVES_PER_BRANCH;
             self.leaves(region, branch).get(at).unwrap_or(&0) == hash
         };
         leaves

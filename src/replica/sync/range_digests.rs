@@ -282,7 +282,8 @@ impl Comparison {
         at: KeyRange,
         theirs: &Snapshot,
     ) -> Result<Next, Fault> {
-        let (mut rows, known) = (LeafRows::new(), theirs.known());
+        let mut rows = LeafRows::new();
+        let known = theirs.known();
         let rest = replica.each_row(region, (&at.from, &at.to), READ, |row, cell| {
             if rows.len() >= GONE {
                 return ControlFlow::Break(());
@@ -420,7 +421,9 @@ impl Replica {
         asked: &[Described],
         limit: usize,
     ) -> Result<RangeFindings, Fault> {
-        let (mut found, mut size, mut named) = (RangeFindings::default(), 0usize, 0u32);
+        let mut found = RangeFindings::default();
+        let mut size = 0usize;
+        let mut named = 0u32;
         for (at, Described { key_range, said }) in (0..).zip(asked) {
             let range = (&key_range.from[..], &key_range.to[..]);
             match said {

@@ -115,16 +115,14 @@ fn while_n_changes_each_partition_goes_by_the_side_that_holds_there() {
     let kept: BTreeSet<Partition> = (0..4).map(Partition).collect();
     let ring = super::super::Ring::new(one.between(&two, &kept));
     for partition in one.partitions().iter() {
-        let (own, other) = (
-            Region {
-                db: Db(5),
-                partition,
-            },
-            Region {
-                db: Db(4),
-                partition,
-            },
-        );
+        let own = Region {
+            db: Db(5),
+            partition,
+        };
+        let other = Region {
+            db: Db(4),
+            partition,
+        };
         let counts = if kept.contains(&partition) {
             (3, 1)
         } else {

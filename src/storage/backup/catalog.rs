@@ -107,7 +107,8 @@ pub struct CatalogEntry {
 impl CatalogEntry {
     /// Looks a backup up. It has no files if it does not exist.
     pub fn read(location: &dyn Location, name: &str) -> io::Result<CatalogEntry> {
-        let (mut files, mut manifests) = (location.files(name)?, Vec::new());
+        let mut files = location.files(name)?;
+        let mut manifests = Vec::new();
         files.sort();
         for file in files.iter().filter(|file| file.ends_with(MANIFEST)) {
             let mut bytes = Vec::new();
@@ -177,7 +178,8 @@ pub fn expire(
     if keep == 0 {
         return Ok(());
     }
-    let (mut names, mut kept) = (location.backups()?, 0);
+    let mut names = location.backups()?;
+    let mut kept = 0;
     names.retain(|name| is_scheduled(cluster, name));
     names.sort();
     for name in names.iter().rev() {

@@ -87,9 +87,10 @@ pub(super) trait Neighbours {
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
         // Hardly ever more than one, but for the first bytes of a large collection beside others.
-        let alike = match rest.get(1) == Some(&number) {
-            true => rest.partition_point(|other| *other == number),
-            false => usize::from(rest.first() == Some(&number)),
+        let alike = if rest.get(1) == Some(&number) {
+            rest.partition_point(|other| *other == number)
+        } else {
+            usize::from(rest.first() == Some(&number))
         };
         let mut end = start + alike;
         while start < end {

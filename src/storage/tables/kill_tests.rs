@@ -48,7 +48,10 @@ fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
         return println!("SKIPPED: strace is not installed");
     }
     let tmp = tempfile::tempdir().unwrap();
-    let (mut rng, mut model, mut written, mut moving) = (Rng::new(3), BTreeMap::new(), 0, 0);
+    let mut rng = Rng::new(3);
+    let mut model = BTreeMap::new();
+    let mut written = 0;
+    let mut moving = 0;
     for kill in 0..KILLS {
         let inject = format!(
             "inject={CALLS}:signal=SIGKILL:when={}",

@@ -237,7 +237,9 @@ impl Tables {
         let mut cuts = Cuts::clone(&self.cuts.read());
         let cut = cuts.0[space as usize].clone();
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
-        let (most, mut bytes, mut rows) = (STEP_BYTES.min(free / 8), 0, Vec::new());
+        let most = STEP_BYTES.min(free / 8);
+        let mut bytes = 0;
+        let mut rows = Vec::new();
         let mut left = self
             .db
             .snapshot()
@@ -402,7 +404,9 @@ mod tests {
     fn rows_are_the_same_whatever_is_moved_written_merged_and_opened_again_meanwhile() {
         let tmp = tempfile::tempdir().unwrap();
         let (mut dir, mut tables) = open(tmp.path());
-        let (mut rng, mut model, mut passes) = (Rng::new(5), BTreeMap::new(), 0);
+        let mut rng = Rng::new(5);
+        let mut model = BTreeMap::new();
+        let mut passes = 0;
         for round in 1..=60u64 {
             let changes: BTreeMap<_, _> = (0..60)
                 .map(|_| {
@@ -496,10 +500,8 @@ mod tests {
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
         // The rows can be moved, the cut cannot be written.
-        let (lists, aside) = (
-            tables.tree(Space::Node, 0).path().join("tables"),
-            tmp.path().join("aside"),
-        );
+        let lists = tables.tree(Space::Node, 0).path().join("tables");
+        let aside = tmp.path().join("aside");
         std::fs::rename(&lists, &aside).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).is_err());
         std::fs::rename(&aside, &lists).unwrap();

@@ -56,10 +56,8 @@ impl RegionRows<'_> {
         let Some(edge) = known else {
             return Ok(Near::Range(from.clone(), to.clone()));
         };
-        let (end, few) = (
-            if side == QueueEnd::First { to } else { from },
-            limit <= FEW,
-        );
+        let end = if side == QueueEnd::First { to } else { from };
+        let few = limit <= FEW;
         let (rows, next) = loop {
             match edge.take(end, if few { limit } else { 1 }) {
                 Ok(taken) => break taken,
@@ -195,9 +193,10 @@ impl RegionRows<'_> {
     ) -> Result<CellScroll, Fault> {
         let head = RowKey::head_of(from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
         let head = self.cache.load(self.store, &head)?;
-        let stored = match back {
-            false => self.store.scroll(Space::Data, from, to),
-            true => self.store.scroll_back(Space::Data, from, to),
+        let stored = if back {
+            self.store.scroll_back(Space::Data, from, to)
+        } else {
+            self.store.scroll(Space::Data, from, to)
         };
         let mut pending = self
             .state
@@ -207,7 +206,8 @@ impl RegionRows<'_> {
         if back {
             pending.reverse();
         }
-        let (clear, hides) = (self.state.clear.clone(), head.hides().map(Cow::into_owned));
+        let clear = self.state.clear.clone();
+        let hides = head.hides().map(Cow::into_owned);
         let sieve =
             move |cell| without_hidden(without_hidden(cell, clear.as_ref()), hides.as_ref());
         Ok(Box::new(lay_over(stored, pending.into_iter(), sieve, back)))
@@ -239,7 +239,8 @@ fn lay_over(
     sieve: impl Fn(Arc<Cell>) -> Arc<Cell>,
     back: bool,
 ) -> impl Iterator<Item = Result<(Bytes, Arc<Cell>), Fault>> {
-    let (mut stored, mut pending) = (stored.peekable(), pending.peekable());
+    let mut stored = stored.peekable();
+    let mut pending = pending.peekable();
     let next = move || match (stored.peek(), pending.peek()) {
         (Some(Ok((row, _))), Some((other, _))) if other == row || (other < row) != back => {
             if other == row {
