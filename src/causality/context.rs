@@ -112,7 +112,7 @@ impl Context {
         Self::read(Bytes::copy_from_slice(body)).map_err(|_| ContextError::Malformed)
     }
 
-    /// What a seal covers.
+    /// The bytes that a seal authenticates.
     pub fn body(&self) -> Vec<u8> {
         let mut out = vec![if self.clear.is_some() {
             FORMAT_OF_COLLECTION
@@ -129,7 +129,8 @@ impl Context {
     pub fn read(body: Bytes) -> Decoded<Context> {
         let mut reader = Reader::new(body);
         let of_collection = reader.u8()? == FORMAT_OF_COLLECTION;
-        let (dots, seen) = (read_dots(&mut reader)?, Seen::read(&mut reader)?);
+        let dots = read_dots(&mut reader)?;
+        let seen = Seen::read(&mut reader)?;
         let clear = of_collection
             .then(|| Clock::read(&mut reader))
             .transpose()?;

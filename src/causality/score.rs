@@ -22,7 +22,7 @@ pub struct ScoreReached {
     pub beside: u64,
 }
 
-/// What says which versions are in a row beside that of `own`.
+/// A digest of the row's versions other than `own`.
 pub fn beside(row: &[Version], own: Option<Dot>) -> u64 {
     let mut hash = Xxh3::new();
     for dot in row
@@ -49,16 +49,15 @@ pub fn score_of(row: &[Version], base: Option<f64>) -> f64 {
     if let Some((_, reached)) = reached {
         return f64::from_bits(reached.score);
     }
-    let (seen, double) = (seen_over(row.iter()), |sum: i128| {
-        f64::from_bits(sum as u64)
-    });
+    let seen = seen_over(row.iter());
+    let double = |sum: i128| f64::from_bits(sum as u64);
     let added = counted(row.iter(), &seen)
         .map(|(sum, replaced)| double(sum) - replaced.map_or(0.0, double));
     added.fold(base.unwrap_or(0.0), add)
 }
 
-/// The sum of two scores where nobody can be told that there is none: of opposite infinities nothing, as where Redis unites
-/// sorted sets.
+/// Adds two scores where no error can be returned. Opposite infinities give 0, as in Redis' unions
+/// of sorted sets.
 pub fn add(score: f64, more: f64) -> f64 {
     let sum = score + more;
     if sum.is_nan() { 0.0 } else { sum }
@@ -97,10 +96,8 @@ mod tests {
             beside: beside(row.versions(), None),
         };
         // 0.1 + 0.2 + 0.3 from the left; the share alone has 0.2 + 0.3.
-        let (mine, theirs) = (
-            share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3)),
-            share(2, 7, 1.0, reached(1.1)),
-        );
+        let mine = share(1, 4, 0.5, reached(0.1 + 0.2 + 0.3));
+        let theirs = share(2, 7, 1.0, reached(1.1));
         row.insert(mine);
         assert_eq!(score_of(row.versions(), Some(0.1)), 0.600_000_000_000_000_1);
         row.insert(theirs);

@@ -198,7 +198,8 @@ pub trait Look {
     /// them where to go on if there may be more.
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
-    /// The same from the end: descending, and with them, if there may be more, the row before which to go on.
+    /// Rows of `[from, to)` of one key, descending. If there may be more, also returns the row
+    /// before which to continue.
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault>;
 
     /// See [`RowSource::outermost`](super::RowSource::outermost).
@@ -255,7 +256,8 @@ pub trait Look {
         part: &KindSummary,
         past: Option<u64>,
     ) -> Result<Option<HeldKind>, Fault> {
-        let (kind, now) = (part.kind, self.now());
+        let kind = part.kind;
+        let now = self.now();
         let hidden_until = past.filter(|past| part.latest > *past);
         if !part.is_there() || (past.is_some() && hidden_until.is_none()) {
             return Ok(None);
@@ -334,7 +336,7 @@ pub trait Look {
         self.beside(key, held, held.kind.tag(), name)
     }
 
-    /// The same of another row of the collection.
+    /// Like [`Look::element`], for a row of the collection with another tag.
     fn beside(
         &mut self,
         key: &[u8],
@@ -361,7 +363,7 @@ pub trait Look {
         self.page_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// The same of other rows of the collection.
+    /// Like [`Look::page_back`], for the collection's rows with the given tag.
     fn page_of(
         &mut self,
         key: &[u8],
@@ -393,7 +395,7 @@ pub trait Look {
         self.page_back_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// The same of other rows of the collection.
+    /// Like [`Look::page_back`], for the collection's rows with the given tag.
     fn page_back_of(
         &mut self,
         key: &[u8],
@@ -420,10 +422,8 @@ pub trait Look {
         held: HeldKind,
         last: bool,
     ) -> Result<Option<Element>, Fault> {
-        let (kin, now) = (
-            RowKey::element(&self.head_row(key), held.kind.tag(), b""),
-            self.now(),
-        );
+        let kin = RowKey::element(&self.head_row(key), held.kind.tag(), b"");
+        let now = self.now();
         let known = self.outermost_row(&kin, last)?;
         Ok(known.and_then(|(row, cell)| {
             Some(Element {
@@ -438,7 +438,8 @@ pub trait Look {
         if held.hidden_until.is_none() {
             return self.rank_of_row(&RowKey::element(&self.head_row(key), tag, name));
         }
-        let (mut from, mut rank) = (Some(Bytes::new()), 0);
+        let mut from = Some(Bytes::new());
+        let mut rank = 0;
         while let Some(first) = from {
             let (page, next) = self.page_of(
                 key,
@@ -479,8 +480,11 @@ pub trait Look {
         let mut from = Some(Bytes::new());
         while let Some(place) = from {
             let limit = usize::try_from(left + 1).unwrap_or(PAGE).min(PAGE);
-            let (page, next) = match back {
-                false => self.page_of(
+            let (page, next) = if back {
+                let to = Some(&place[..]).filter(|place| !place.is_empty());
+                self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
+            } else {
+                self.page_of(
                     key,
                     held,
                     tag,
@@ -489,11 +493,7 @@ pub trait Look {
                         to: None,
                     },
                     limit,
-                )?,
-                true => {
-                    let to = Some(&place[..]).filter(|place| !place.is_empty());
-                    self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
-                }
+                )?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
                 return Ok(Some(element.name.clone()));
@@ -570,7 +570,7 @@ pub trait Look {
 /// Rows in order, and where to go on.
 pub type RowPage = (Vec<(Bytes, Arc<Cell>)>, Option<Bytes>);
 
-/// What is to be seen of an element's cell; none if nothing is.
+/// The visible part of an element's cell, if any.
 pub fn seen(mut cell: Arc<Cell>, held: HeldKind, now: u64) -> Option<Arc<Cell>> {
     if let Some(until) = held.hidden_until
         && cell
@@ -599,7 +599,7 @@ impl View<'_> {
         Ok(elements(rows, held, View::now(self)))
     }
 
-    /// The same from the end: descending.
+    /// Like `scroll`, in descending order.
     pub fn scroll_back(
         &mut self,
         key: &[u8],

@@ -1,5 +1,5 @@
-//! Places in the order of a key's rows: how many stand before one, and which one has so many before it. Here by a walk, for
-//! whoever keeps no counts; and what a draft's changes make of places.
+//! Ranks within a key's rows: the rank of a row, and the row at a rank. This module finds them by
+//! walking, for row sources that keep no counts, and adjusts them for a draft's changes.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -27,7 +27,7 @@ pub fn walk(
     walk_by(row_source, from, to, PAGE, each)
 }
 
-/// The same, so many rows at a time.
+/// Like [`walk`], with a given page size.
 fn walk_by(
     row_source: &mut (impl RowSource + ?Sized),
     from: &Bytes,
@@ -83,7 +83,8 @@ pub fn find(
     to: &Bytes,
     skipped: u64,
 ) -> Result<Option<Bytes>, Fault> {
-    let (mut left, mut found) = (skipped, None);
+    let mut left = skipped;
+    let mut found = None;
     let page = usize::try_from(skipped).map_or(PAGE, |skipped| PAGE.min(skipped + 1));
     walk_by(row_source, from, to, page, |row| {
         if left == 0 {
@@ -117,7 +118,9 @@ pub fn at_rank_after<H: ?Sized>(
         (row, *by, shift - by)
     });
     let moved: Vec<(&Bytes, i64, i64)> = moved.collect();
-    let (mut low, mut high, mut last) = (0, moved.len(), None);
+    let mut low = 0;
+    let mut high = moved.len();
+    let mut last = None;
     while low < high {
         let middle = low.midpoint(high);
         let (row, by, shift) = moved[middle];

@@ -5,31 +5,29 @@
 //!
 //! A dot is searched in its own row only, never in the whole change, which may have a million rows.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod summaries;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::cache::ranks::{Moved, moved_between};
-use super::cache::row_cache::without_hidden;
+use super::cache::ranks::Moved;
+use super::clock_notes::note;
 use super::hints::NewHint;
-use super::region::{RegionState, difference, leaf_of, makes_siblings, record_key, row_hash};
+use super::region::{RegionState, difference, leaf_of, record_key};
 use super::{Applied, Intake, Replica};
-use crate::base::codec::{Decoded, Reader};
 use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::scratch::carve;
-use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
-use crate::model::delta::{put_region, read_region};
 use crate::model::draft::Changed;
-use crate::model::rank::has_place;
-use crate::model::summarize::{cleared_by, index_of, summarize};
-use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow, reindex};
+use crate::model::summarize::cleared_by;
+use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
 use crate::ring::slot::Token;
-use crate::storage::{Change, Space, StoreError, Ticket};
+use crate::storage::{Change, Space, Ticket};
 
 /// A row on its way through the apply path.
 pub(super) struct RowUpdate {
@@ -49,8 +47,8 @@ impl RowUpdate {
 }
 
 impl Replica {
-    /// Commits what a draft changed. The delta has its rows only if somebody is to be told; `fan_out` says so, and whether
-    /// the change is conditional.
+    /// Commits what a draft changed. The delta has its rows only if it will be replicated;
+    /// `fan_out` says so, and whether the change is conditional.
     pub(super) fn commit_draft(
         &self,
         state: &mut RegionState,
@@ -100,13 +98,15 @@ impl Replica {
         conflicts_at: Option<u64>,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
-        let (mut missed_updates, mut conflict) = (Vec::new(), false);
+        let mut missed_updates = Vec::new();
+        let mut conflict = false;
         if let Some(clear) = &delta.clear {
             self.receive_clear(state, delta.region, clear)?;
         }
-        let (mut row_update, mut gained) = (SmallVec::<[RowUpdate; 1]>::new(), Gained::default());
+        let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
+        let mut gained = Gained::default();
         for (row, change) in in_order(&delta.rows) {
-            let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+            let before = self.rows(state).head(row)?;
             let hides = self.hides_within(state, row, &row_update)?;
             let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
@@ -152,7 +152,7 @@ impl Replica {
         theirs: &Cell,
         peer: Known<'_>,
     ) -> Result<Option<Ticket>, Fault> {
-        let before = self.row_cache.of_region(&*self.store, state).head(row)?;
+        let before = self.rows(state).head(row)?;
         state.syncs_in_flight.note_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
@@ -166,7 +166,8 @@ impl Replica {
                 .filter(|version| !before.holds(version.dot))
                 .cloned(),
         );
-        let (mut gained, hides) = (Gained::default(), self.hides(state, row)?);
+        let mut gained = Gained::default();
+        let hides = self.hides(state, row)?;
         let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
             return Ok(None);
@@ -189,9 +190,10 @@ impl Replica {
         row: &Bytes,
         versions: impl Iterator<Item = &'v Version>,
     ) -> Result<(), Fault> {
-        let mut state = self.region(region);
-        let before = self.row_cache.of_region(&*self.store, &state).head(row)?;
-        let (mut after, mut gained) = (Cell::clone(&before), Gained::default());
+        let mut state = self.regions.lock(region);
+        let before = self.rows(&state).head(row)?;
+        let mut after = Cell::clone(&before);
+        let mut gained = Gained::default();
         for version in versions.filter(|version| !before.holds(version.dot)) {
             after.insert(version.clone());
             gained.push(version.dot);
@@ -214,8 +216,8 @@ impl Replica {
         region: Region,
         replicate: impl FnOnce(Delta) -> S,
     ) -> Result<Option<(Ticket, S)>, Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
         if state.clock.is_empty() {
@@ -266,7 +268,7 @@ impl Replica {
         region: Region,
     ) -> Result<Ticket, Fault> {
         let record = Change::put(Space::Clocks, record_key(region), state.record());
-        let ticket = self.submit([record], &[])?;
+        let ticket = self.intake.submit([record], &[])?;
         (state.noted, state.last) = (false, ticket);
         Ok(ticket)
     }
@@ -277,7 +279,7 @@ impl Replica {
         region: Region,
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
-        self.tap_clear(region);
+        self.taps.note_clear(region, || self.stored_rows(region));
         let mut all = state.clear.take().unwrap_or_default();
         all.join(clear);
         state.syncs_in_flight.note_gone(clear);
@@ -351,27 +353,25 @@ impl Replica {
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
         if self.taps.any() {
-            self.tap_rows(state, region, &row_update);
+            self.taps
+                .note_rows(&mut self.rows(state), region, &row_update);
         }
         if !state.syncs_in_flight.is_empty() {
             state
                 .syncs_in_flight
                 .note_gone(&gone_with(&row_update, &gained));
         }
-        let (heads, others, moved) = match row_update.iter().all(RowUpdate::is_alone) {
-            true => (row_update, Others::new(), Moved::new()),
-            false => self.with_row_source(state, row_update)?,
+        let (heads, others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
+            (row_update, Others::new(), Moved::new())
+        } else {
+            self.with_summaries(state, row_update)?
         };
-        let marks = heads.iter().map(
-            |RowUpdate {
-                 row, before, after, ..
-             }| {
-                (
-                    self.row_cache.hash(row),
-                    difference(self.hash_seed, row, before, after),
-                )
-            },
-        );
+        let marks = heads.iter().map(|head| {
+            (
+                self.row_cache.hash(&head.row),
+                difference(self.hash_seed, &head.row, &head.before, &head.after),
+            )
+        });
         let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
         for RowUpdate {
             row, before, after, ..
@@ -381,7 +381,7 @@ impl Replica {
                 && after.values().count() > 1
                 && before.values().count() < 2
             {
-                self.note_new_siblings(region, row);
+                self.new_siblings.note(region, row);
             }
             // Nearly never: only clearings of collections hide anything.
             if after.is_ended() || !state.ended.is_empty() {
@@ -398,26 +398,18 @@ impl Replica {
             .iter_mut()
             .map(|row_update| put(std::mem::take(&mut row_update.row), &row_update.after));
         let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
-        let ticket =
-            self.submit_with_hint(of_heads.chain(of_others), &note(region, &gained), hint)?;
+        let ticket = self
+            .hints
+            .submit(of_heads.chain(of_others), &note(region, &gained), hint)?;
         state.last = ticket;
-        for (
-            RowUpdate {
-                token,
-                before,
-                after,
-                ..
-            },
-            (hash, difference),
-        ) in heads.into_iter().zip(marks)
-        {
+        for (head, (hash, difference)) in heads.into_iter().zip(marks) {
             state
                 .tree
-                .toggle(leaf_of(self.partitions, token), difference);
-            if state.count(token, &before, &after) {
+                .toggle(leaf_of(self.partitions, head.token), difference);
+            if state.count(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
-            self.row_cache.put_at(hash, after, ticket);
+            self.row_cache.put_at(hash, head.after, ticket);
         }
         let committed = self.committer.committed();
         for (row, after) in others {
@@ -425,7 +417,7 @@ impl Replica {
             self.row_cache.put(&row, after, ticket);
         }
         if !moved.is_empty() {
-            self.move_ranks(state, moved);
+            state.ranks.borrow_mut().apply(&mut self.rows(state), moved);
         }
         state.noted |= !gained.is_empty();
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
@@ -437,121 +429,7 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
-    /// index rows among them.
-    fn with_row_source(
-        &self,
-        state: &RegionState,
-        row_update: SmallVec<[RowUpdate; 1]>,
-    ) -> Result<WithRowSource, Fault> {
-        let mut keys = Keys::default();
-        for row_update in row_update {
-            let key = match keys.of(&row_update.row) {
-                Some(key) => key,
-                None => {
-                    let Some(row) = RowKey::head_of(&row_update.row) else {
-                        continue;
-                    };
-                    let head = self.row_cache.of_region(&*self.store, state).head(&row)?;
-                    let (before, after, touched) = (head.clone(), head, SmallVec::new());
-                    keys.add(OneKey {
-                        row,
-                        token: row_update.token,
-                        before,
-                        after,
-                        touched,
-                    })
-                }
-            };
-            let RowUpdate {
-                row,
-                tag,
-                before,
-                after,
-                ..
-            } = row_update;
-            match tag {
-                Tag::HEAD => (key.before, key.after) = (before, after),
-                tag => key.touched.push(TouchedRow {
-                    tag,
-                    row,
-                    before,
-                    after,
-                }),
-            }
-        }
-        let (mut heads, mut others, mut moved) = (SmallVec::new(), SmallVec::new(), Moved::new());
-        let ranked = !state.ranks.borrow().is_empty();
-        for OneKey {
-            row,
-            token,
-            before,
-            after,
-            touched,
-        } in keys.list
-        {
-            let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
-            let clear = cleared_by(&before, &after);
-            let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
-                Some(summary) => summary,
-                None => {
-                    let mut heads = self.row_cache.of_region(&*self.store, state);
-                    others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
-                    heads.recount(&row, &before, &after, &touched)?
-                }
-            };
-            if ranked && clear.is_some() {
-                state.ranks.borrow_mut().forget(&row);
-            }
-            others.extend(self.keep_seen(
-                state,
-                &row,
-                (&before, &after),
-                &touched,
-                &mut summary,
-            )?);
-            summary.under = state.under;
-            let after = Arc::new(after.with_summary(summary));
-            for TouchedRow {
-                tag,
-                row: other,
-                before,
-                after,
-            } in touched
-            {
-                if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
-                    metrics::siblings_made(kind);
-                }
-                let shown = without_hidden(after.clone(), clear.as_ref());
-                let index = (
-                    index_of(&row, tag, &other, &before),
-                    index_of(&row, tag, &other, &shown),
-                );
-                if ranked {
-                    let place = |cell: &Cell| has_place(cell).then(|| other.clone());
-                    moved.extend(moved_between(place(&before), place(&after)));
-                    let place =
-                        |index: &Option<(Bytes, Cell)>| index.as_ref().map(|(row, _)| row.clone());
-                    moved.extend(moved_between(place(&index.0), place(&index.1)));
-                }
-                if index.0 != index.1 {
-                    others.extend(index.0.map(|(row, _)| (row, Arc::default())));
-                    others.extend(index.1.map(|(row, cell)| (row, Arc::new(cell))));
-                }
-                others.push((other, after));
-            }
-            heads.push(RowUpdate {
-                row,
-                token,
-                tag: Tag::HEAD,
-                before,
-                after,
-            });
-        }
-        Ok((heads, others, moved))
-    }
-
-    /// Stores rows that nobody else knows of, or of which nobody else sees a difference.
+    /// Stores rows that are local to this replica, or whose change is invisible to peers.
     pub(super) fn store_rows(
         &self,
         state: &mut RegionState,
@@ -559,7 +437,7 @@ impl Replica {
     ) -> Result<(), Fault> {
         for (row, cell) in rows {
             let value = (!cell.is_blank()).then(|| encode(&cell));
-            let ticket = self.submit(
+            let ticket = self.intake.submit(
                 [Change {
                     space: Space::Data,
                     key: row.clone(),
@@ -584,30 +462,16 @@ impl Replica {
         self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
-    pub(super) fn submit(
-        &self,
-        changes: impl IntoIterator<Item = Change>,
-        note: &[u8],
-    ) -> Result<Ticket, Fault> {
-        self.committer
-            .submit(changes, note)
-            .map_err(|error: StoreError| Fault::Store(error.to_string()))
-    }
-
     /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.
     fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
         state.reset_derived();
         let mut fault = None;
         for row in self.stored_rows(region)? {
-            match self.row_cache.of_region(&*self.store, state).head(&row) {
+            match self.rows(state).head(&row) {
                 Ok(cell) => self.take_in(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let anew = reindex::of_row(
-                &mut self.row_cache.of_region(&*self.store, state),
-                &row,
-                None,
-            );
+            let anew = reindex::of_row(&mut self.rows(state), &row, None);
             anew.and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
         }
@@ -631,57 +495,13 @@ impl Replica {
     }
 }
 
-/// A key of which rows change: its head row as it was and as it will be, and its other rows.
-struct OneKey {
-    row: Bytes,
-    token: Token,
-    before: Arc<Cell>,
-    after: Arc<Cell>,
-    touched: SmallVec<[TouchedRow; 1]>,
-}
-
-/// Keys of which rows change: one after the other, and nearly always a single one.
-#[derive(Default)]
-struct Keys {
-    list: SmallVec<[OneKey; 1]>,
-    /// By head row, once there are several.
-    places: BTreeMap<Bytes, usize>,
-}
-
-impl Keys {
-    /// The key that a row is of, if another of its rows was met.
-    fn of(&mut self, row: &Bytes) -> Option<&mut OneKey> {
-        let last = self.list.len().checked_sub(1)?;
-        let at = match RowKey::is_of(row, &self.list.get(last)?.row) {
-            true => last,
-            false => *self.places.get(&RowKey::head_of(row)?)?,
-        };
-        self.list.get_mut(at)
-    }
-
-    fn add(&mut self, key: OneKey) -> &mut OneKey {
-        if self.list.len() == 1 {
-            self.places
-                .extend(self.list.first().map(|first| (first.row.clone(), 0)));
-        }
-        let at = self.list.len();
-        if at > 0 {
-            self.places.insert(key.row.clone(), at);
-        }
-        self.list.push(key);
-        &mut self.list[at]
-    }
-}
-
 /// Rows with what they will be.
 type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
-/// Head rows on their way, other rows, and what of that came or went.
-type WithRowSource = (SmallVec<[RowUpdate; 1]>, Others, Moved);
-
 /// Head rows first: what they clear goes before what comes with it.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
-    let (mut heads, mut others) = (rows, &rows[..0]);
+    let mut heads = rows;
+    let mut others = &rows[..0];
     if rows.len() > 1 && rows.iter().any(|(row, _)| !RowKey::is_head(row)) {
         others = rows;
         heads = rows;
@@ -744,7 +564,8 @@ fn changed_by(
         clear: hides,
     };
     // A dot is of one row: what others gained need not be looked through, which for a million rows would take for ever.
-    let (mut after, from) = (None, gained.len());
+    let mut after = None;
+    let from = gained.len();
     for dot in &change.superseded {
         if before.holds(*dot) {
             after.get_or_insert_with(|| before.clone()).remove(*dot);
@@ -774,34 +595,4 @@ fn encode(cell: &Cell) -> Bytes {
         .map(|version| version.payload.data_len() + 64)
         .sum();
     carve(expect, |out| cell.put_stored(out))
-}
-
-/// A note: which region gained which dots; nothing for none.
-fn note(region: Region, gained: &[Dot]) -> Bytes {
-    if gained.is_empty() {
-        return Bytes::new();
-    }
-    carve(gained.len() * 16, |out| {
-        put_region(region, out);
-        put_dots(out, gained);
-    })
-}
-
-/// A note without dots: all that the log had of the region before it is void.
-pub(super) fn cancel_notes(region: Region) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_region(region, &mut out);
-    put_dots(&mut out, &[]);
-    out
-}
-
-/// Reads notes one after the other. One without dots voids those of its region before it.
-pub(super) fn read_notes(raw: Bytes, mut each: impl FnMut(Region, &[Dot])) -> Decoded<()> {
-    let mut reader = Reader::new(raw);
-    while reader.remaining() > 0 {
-        let region = read_region(&mut reader)?;
-        let dots: SmallVec<[Dot; 4]> = read_dots(&mut reader)?;
-        each(region, &dots);
-    }
-    Ok(())
 }

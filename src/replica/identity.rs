@@ -1,18 +1,21 @@
 //! The actor that issues this node's dots, and its lease on them: the durable mark says how far it may count.
 //!
-//! Dots are never given twice. All regions count on their own, below one ceiling that is on disk, synced, before the
-//! first dot under it is given. After an unclean stop every region goes on above the ceiling of its former life, so
-//! that dots which were given but not stored are not given again; unused ones stay a gap, never marked as seen. How far
-//! above is chance: a disk that was set back knows nothing of the lives that began where it begins now, and whoever it asks
-//! may not have heard yet of a dot that is still on its way. Whoever names one that was skipped so knows such a life.
+//! Dots are never given twice. All regions count on their own, below one ceiling that is on disk,
+//! synced, before the first dot under it is given. After an unclean stop every region goes on above
+//! the ceiling of its former life, so that dots which were given but not stored are not given
+//! again; unused ones stay a gap, never marked as seen. How far above is random: a disk that was
+//! set back knows nothing of the lives that began where it begins now, and the peers that it asks
+//! may not have heard yet of a dot that is still on its way. A peer that names a skipped dot
+//! therefore knows of such a forgotten life.
 //!
-//! What may have lost something says so (see rule 6 (amnesia)). A directory whose mark does not fit (none beside rows,
-//! none where the cluster knows the node, another machine's fingerprint) gets a new actor, and the node is *amnesiac*:
-//! it counts in no quorum until it has caught up. So does one whose machine went down while not all was synced, though
-//! it keeps its actor: its rows may end too early. An actor of a former life is *unproven* until others were asked
-//! whether they know more of it; and whenever anybody names a dot of it that was not given here, it is *doubted*: its
-//! disk is behind, or it has a twin. An actor that is unproven or doubted gives no dots. A new one may be taken at any
-//! time.
+//! A node that may have lost data says so (see rule 6 (amnesia)). A directory whose mark does not
+//! fit (none beside rows, none where the cluster knows the node, another machine's fingerprint)
+//! gets a new actor, and the node is *amnesiac*: it counts in no quorum until it has caught up. So
+//! does one whose machine went down while not all was synced, though it keeps its actor: its rows
+//! may end too early. An actor of a former life is *unproven* until others were asked whether they
+//! know more of it; and whenever a peer or client names a dot of it that was not given here, it is
+//! *doubted*: its disk is behind, or it has a twin. An actor that is unproven or doubted gives no
+//! dots. A new one may be taken at any time.
 //!
 //! A node that stops in order writes a last row, then the mark that names it. So an end of the database that was lost
 //! while nobody looked (a damaged write-ahead log reads like one that a crash tore) is noticed at the next start.
@@ -38,8 +41,7 @@ const LEASE: u64 = 1 << 22;
 /// Of 64 bits of chance, how many do not count towards how far above its former life's ceiling a life begins.
 const NEARNESS: u32 = 30;
 
-/// Without boot id and amnesia.
-const OLD_FORMAT: u8 = 1;
+/// First byte of the mark.
 const FORMAT: u8 = 2;
 
 /// The row that is written last, in [`Space::Node`]: the ceiling of the life that ends, which no other life had.
@@ -63,12 +65,12 @@ struct Mark {
     synced: bool,
 }
 
-/// What an identity is taken up with.
+/// The facts at startup from which [`Identity::take_up`] decides.
 #[derive(Debug, Clone, Copy)]
 pub struct Circumstances {
     /// The actor id to take if there is none to go on with; random.
     pub fresh: ActorId,
-    /// The store holds anything: rows without a mark are somebody's past.
+    /// The store holds rows. Without a mark, they come from an unknown former life.
     pub has_rows: bool,
     /// The cluster knows this node from a former life.
     pub returning: bool,
@@ -79,7 +81,7 @@ pub struct Circumstances {
 /// One actor's time on this node.
 #[derive(Debug)]
 pub struct ActorLife {
-    /// Who gives dots.
+    /// The issuer of this node's dots.
     pub actor: ActorId,
     /// Counters go on after this, in every region.
     pub floor: u64,
@@ -93,8 +95,9 @@ pub struct ActorLife {
     doubted: AtomicBool,
 }
 
-/// Who gives dots.
+/// The issuer of this node's dots.
 pub struct Identity {
+    store: Arc<dyn Store>,
     life: ArcSwap<ActorLife>,
     fingerprint: Fingerprint,
     boot: u128,
@@ -107,14 +110,17 @@ pub struct Identity {
 
 impl Identity {
     /// Takes up the identity of the store's mark, or a new one.
-    pub fn take_up(store: &dyn Store, given: Circumstances) -> Result<Identity, StoreError> {
+    pub(super) fn take_up(
+        store: Arc<dyn Store>,
+        given: Circumstances,
+    ) -> Result<Identity, StoreError> {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         let mark = store
             .mark()?
             .map(|raw| Mark::read(raw).map_err(|error| damaged(&error)))
             .transpose()?;
         mark.filter(|mark| mark.clean)
-            .map_or(Ok(()), |mark| check_end(store, &mark))?;
+            .map_or(Ok(()), |mark| check_end(&*store, &mark))?;
         let known = mark.filter(|mark| mark.fingerprint == fingerprint);
         let amnesiac = match (known, mark) {
             (Some(mark), _) => mark.amnesiac || mark.may_have_lost_its_end(boot),
@@ -145,6 +151,7 @@ impl Identity {
             doubted: AtomicBool::new(false),
         };
         let identity = Identity {
+            store,
             life: ArcSwap::from_pointee(life),
             fingerprint,
             boot,
@@ -153,12 +160,12 @@ impl Identity {
             synced: AtomicBool::new(given.synced),
             marking: Mutex::new(()),
         };
-        identity.raise(store, spent.saturating_add(LEASE))?;
+        identity.raise(spent.saturating_add(LEASE))?;
         Ok(identity)
     }
 
     /// The life that gives dots now.
-    pub fn life(&self) -> Guard<Arc<ActorLife>> {
+    pub(super) fn life(&self) -> Guard<Arc<ActorLife>> {
         self.life.load()
     }
 
@@ -172,34 +179,40 @@ impl Identity {
         self.continued
     }
 
-    /// Whether something may be missing here that was acknowledged, or somebody else may be giving this node's dots.
+    /// Whether acknowledged writes may be missing here, or a twin may be issuing this node's dots.
+    /// Such a node counts in no quorum until it has caught up and [`Identity::recovered`] was
+    /// called.
     pub fn is_amnesiac(&self) -> bool {
         self.amnesiac.load(Ordering::Acquire) || self.life().doubted.load(Ordering::Acquire)
     }
 
-    /// Whether nobody knows more of the actor than this node does.
+    /// Whether the actor is new, or enough peers have confirmed that they know no unissued dot of
+    /// it. Until then no dots are issued.
     pub fn is_proven(&self) -> bool {
         self.life().proven.load(Ordering::Acquire)
     }
 
-    /// Whether somebody has named a dot of the actor that it has not given.
+    /// Whether a peer or client has named a dot that the actor has not issued. From then on no dots
+    /// are issued until [`Identity::take_actor`].
     pub fn is_doubted(&self) -> bool {
         self.life().doubted.load(Ordering::Acquire)
     }
 
-    /// Enough others were asked, and none knows more of the actor.
+    /// Marks the actor as proven: enough peers were synced with and none knew more of it, or the
+    /// node has no peers.
     pub fn prove(&self) {
         self.life().proven.store(true, Ordering::Release);
     }
 
-    /// Somebody named a dot of `actor` that it has not given. Says whether that is news.
-    pub fn doubt(&self, actor: ActorId) -> bool {
+    /// Records that an unissued dot of `actor` was named. Returns whether this newly puts the
+    /// current actor in doubt.
+    pub(super) fn doubt(&self, actor: ActorId) -> bool {
         let life = self.life();
         life.actor == actor && !life.doubted.swap(true, Ordering::AcqRel)
     }
 
     /// Refuses dots that `actor` may not give.
-    pub fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
+    pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let life = self.life();
         if life.actor != actor {
             return Err(Fault::NoDots("this node is taking a new actor"));
@@ -223,24 +236,20 @@ impl Identity {
 
     /// Extends the lease when `highest`, the farthest that any region has counted, comes near its end. Blocks on the
     /// disk.
-    pub fn renew(&self, store: &dyn Store, highest: u64) -> Result<(), StoreError> {
+    pub(super) fn renew(&self, highest: u64) -> Result<(), StoreError> {
         let ceiling = self.life().ceiling.load(Ordering::Acquire);
         let near = highest.saturating_add(LEASE / 2) > ceiling;
         if near {
-            self.raise(store, highest.max(ceiling).saturating_add(LEASE))
+            self.raise(highest.max(ceiling).saturating_add(LEASE))
         } else {
             Ok(())
         }
     }
 
-    /// Gives dots as `fresh` from now on; whoever gave them before never does again. A node that was amnesiac or doubted is
-    /// amnesiac whatever is said here. Blocks on the disk.
-    pub fn take_actor(
-        &self,
-        store: &dyn Store,
-        fresh: ActorId,
-        amnesiac: bool,
-    ) -> Result<(), StoreError> {
+    /// Switches for good to the actor `fresh`, an unused random id; regions follow when they are
+    /// next locked. A node that was amnesiac or doubted ends up amnesiac regardless of `amnesiac`.
+    /// Blocks on the disk.
+    pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let before = self.life.load_full();
         let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
@@ -259,17 +268,17 @@ impl Identity {
             amnesiac,
             ..self.mark(&life, ceiling)
         };
-        store.set_mark(&mark.write())?;
+        self.store.set_mark(&mark.write())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
         self.life.store(Arc::new(life));
         Ok(())
     }
 
-    /// All that was acknowledged is here again. Blocks on the disk.
-    pub fn recovered(&self, store: &dyn Store) -> Result<(), StoreError> {
+    /// Ends amnesia, durably: all acknowledged writes are here again. Blocks on the disk.
+    pub fn recovered(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
-        store.set_mark(
+        self.store.set_mark(
             &Mark {
                 amnesiac: false,
                 ..now
@@ -287,11 +296,11 @@ impl Identity {
 
     /// Before anything is acknowledged that is not synced, the mark says that the machine's end may take it. Blocks on
     /// the disk.
-    pub fn expect_unsynced(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(super) fn expect_unsynced(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
         if now.synced {
-            store.set_mark(
+            self.store.set_mark(
                 &Mark {
                     synced: false,
                     ..now
@@ -304,20 +313,20 @@ impl Identity {
     }
 
     /// Says in the mark that the node stopped in order. No dot may be given afterwards, no row written.
-    pub fn retire(&self, store: &dyn Store) -> Result<(), StoreError> {
+    pub(super) fn retire(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
         let last = Change::put(Space::Node, LAST_KEY, now.ceiling.to_be_bytes().to_vec());
-        store.write(vec![last], Durability::Synced)?;
-        store.set_mark(&Mark { clean: true, ..now }.write())
+        self.store.write(vec![last], Durability::Synced)?;
+        self.store.set_mark(&Mark { clean: true, ..now }.write())
     }
 
-    fn raise(&self, store: &dyn Store, ceiling: u64) -> Result<(), StoreError> {
+    fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         // A life that began meanwhile has a higher one.
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
-        store.set_mark(&Mark { ceiling, ..now }.write())?;
+        self.store.set_mark(&Mark { ceiling, ..now }.write())?;
         self.life().ceiling.store(ceiling, Ordering::Release);
         Ok(())
     }
@@ -358,25 +367,19 @@ impl Mark {
 
     fn read(raw: Bytes) -> Decoded<Mark> {
         let mut reader = Reader::new(raw);
-        let format = reader.u8()?;
-        if ![OLD_FORMAT, FORMAT].contains(&format) {
+        if reader.u8()? != FORMAT {
             return Err(DecodeError::Unknown("mark"));
         }
-        let mut mark = Mark {
+        let mark = Mark {
             actor: ActorId(reader.u64()?),
             ceiling: reader.u64()?,
             floor: reader.u64()?,
             clean: reader.u8()? != 0,
             fingerprint: Fingerprint(reader.u128()?),
-            amnesiac: false,
-            boot: 0,
-            synced: false,
+            amnesiac: reader.u8()? != 0,
+            boot: reader.u128()?,
+            synced: reader.u8()? != 0,
         };
-        if format == FORMAT {
-            mark.amnesiac = reader.u8()? != 0;
-            mark.boot = reader.u128()?;
-            mark.synced = reader.u8()? != 0;
-        }
         reader.finish()?;
         Ok(mark)
     }
@@ -445,13 +448,13 @@ mod tests {
 
     #[test]
     fn an_end_of_the_database_that_was_lost_while_nobody_looked_is_noticed() {
-        let store = MemoryStore::default();
-        let life = |fresh| Identity::take_up(&store, given(fresh));
-        life(1).unwrap().retire(&store).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        let life = |fresh| Identity::take_up(store.clone(), given(fresh));
+        life(1).unwrap().retire().unwrap();
         let second = life(2).unwrap();
         assert_eq!(second.actor(), ActorId(1));
         let before = store.get(Space::Node, LAST_KEY).unwrap().unwrap();
-        second.retire(&store).unwrap();
+        second.retire().unwrap();
         store
             .write(
                 vec![Change::put(Space::Node, LAST_KEY, before)],
@@ -473,9 +476,9 @@ mod tests {
 
     #[test]
     fn a_killed_process_that_had_not_caught_up_says_so_and_blames_no_machine() {
-        let store = MemoryStore::default();
-        let first = Identity::take_up(&store, given(1)).unwrap();
-        first.take_actor(&store, ActorId(2), true).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        let first = Identity::take_up(store.clone(), given(1)).unwrap();
+        first.take_actor(ActorId(2), true).unwrap();
         let mark = Mark {
             boot: 7,
             ..Mark::read(store.mark().unwrap().unwrap()).unwrap()
@@ -488,9 +491,9 @@ mod tests {
 
     #[test]
     fn after_an_unclean_stop_no_end_is_expected() {
-        let store = MemoryStore::default();
-        Identity::take_up(&store, given(1)).unwrap();
-        let next = Identity::take_up(&store, given(2)).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        Identity::take_up(store.clone(), given(1)).unwrap();
+        let next = Identity::take_up(store.clone(), given(2)).unwrap();
         assert_eq!(next.actor(), ActorId(1));
         assert!(next.life().floor >= LEASE);
     }
@@ -499,12 +502,12 @@ mod tests {
     /// distance.
     #[test]
     fn lives_that_begin_from_one_state_of_the_disk_give_no_dot_twice() {
-        let store = MemoryStore::default();
-        Identity::take_up(&store, given(1)).unwrap();
+        let store = Arc::new(MemoryStore::default());
+        Identity::take_up(store.clone(), given(1)).unwrap();
         let before = store.snapshot();
         let mut floors = [2, 3, 4, 5].map(|fresh| {
             store.restore(&before, true);
-            Identity::take_up(&store, given(fresh))
+            Identity::take_up(store.clone(), given(fresh))
                 .unwrap()
                 .life()
                 .floor

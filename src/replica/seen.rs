@@ -1,9 +1,11 @@
-//! What clearings hide of others' counters (see rule 3 (counters)).
+//! Other actors' counter sums that a range tombstone hides (see rule 3 (counters)).
 //!
-//! Whoever removes a counter notes the sums that others had reached, for shares that go on elsewhere at that moment. A collection
-//! of any size is ended by one version, without a look at its rows. So the replica that ends it keeps these sums to itself, in
-//! a row beside each element that is swept up, until all owners know of the end and nothing of theirs is unheard. By then it is
-//! known which shares went on: for those, and only those, it writes what a removal by itself would have left.
+//! A replica that removes a counter notes the sums that others had reached, for shares that go on
+//! elsewhere at that moment. A collection of any size is ended by one version, without a look at
+//! its rows. So the replica that ends it keeps these sums to itself, in a row beside each element
+//! that is swept up, until all owners know of the end and nothing of theirs is unheard. By then it
+//! is known which shares went on: for those, and only those, it writes what a removal by itself
+//! would have left.
 //!
 //! Where nobody else has counted nothing is kept.
 
@@ -97,22 +99,18 @@ impl Replica {
         limit: usize,
         tell: impl FnOnce(Delta, bool) -> S,
     ) -> Result<(bool, Option<Commit<S>>), Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         if !self.keeps_seen(region, head)? {
             return Ok((false, None));
         }
         // What was kept a moment ago must be found in the store.
         self.committer.commit_pending();
-        let (from, to) = (
-            RowKey::element(head, Tag::SEEN, b""),
-            RowKey::after_tag(head, Tag::SEEN),
-        );
+        let from = RowKey::element(head, Tag::SEEN, b"");
+        let to = RowKey::after_tag(head, Tag::SEEN);
         let rows = self.store.range(Space::Data, &from, &to, limit);
         let rows = rows.map_err(|error| Fault::Store(error.to_string()))?;
-        let (mut seen, mut taken) = (
-            Vec::with_capacity(rows.len()),
-            Vec::with_capacity(rows.len()),
-        );
+        let mut seen = Vec::with_capacity(rows.len());
+        let mut taken = Vec::with_capacity(rows.len());
         for (row, raw) in &rows {
             let cell = decode(raw)?;
             let element = element_seen(head, row)
@@ -122,7 +120,7 @@ impl Replica {
         }
         let (_, commit) =
             self.update(region, now, |draft| draft.take_off(head, &seen), Some(tell))?;
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok((false, commit));
         };
         for (row, cell) in taken {
@@ -131,7 +129,7 @@ impl Replica {
                 self.store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }
-        let mut cell = Cell::clone(&*self.row_cache.of_region(&*self.store, &state).head(head)?);
+        let mut cell = Cell::clone(&*self.rows(&state).head(head)?);
         let ended_again = cell
             .summary()
             .is_some_and(|summary| summary.hidden.is_some());

@@ -1,5 +1,5 @@
-//! Counters in collections on replicas that lose messages, sync, restart, sweep and forget: an increment counts unless somebody
-//! who had seen it removed its field, or the whole key.
+//! Counters in collections on replicas that lose messages, sync, restart, sweep and forget: an
+//! increment counts unless a replica that had seen it removed its field, or the whole key.
 
 use super::collections::{World, sweep};
 use super::*;
@@ -50,10 +50,8 @@ impl Counters {
     /// Counts in several fields.
     fn count(&mut self, me: usize) {
         for _ in 0..self.world.rng.below(24) {
-            let (field, by) = (
-                self.world.rng.below(FIELDS).to_string(),
-                self.world.rng.below(9) as i64 - 3,
-            );
+            let field = self.world.rng.below(FIELDS).to_string();
+            let by = self.world.rng.below(9) as i64 - 3;
             let (_, told) = run(&self.world.replicas[me], |draft| {
                 draft.begin(KEY, Kind::Hash)?;
                 Ok(draft
@@ -90,7 +88,7 @@ impl Counters {
             None => run(replica, |draft| draft.remove(KEY)).unwrap(),
         };
         if there {
-            // Whoever has seen a share's sum has seen all that had been added by then.
+            // A replica that has seen a share's sum has seen all that had been added by then.
             let seen: BTreeMap<Dot, u64> = self
                 .counted
                 .iter()

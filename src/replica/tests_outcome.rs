@@ -194,7 +194,7 @@ fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
     assert!(!one.has_learned_since(REGION, attempt), "it knew of that");
     apply(&other, &set(&one, "k", "told"));
     let snapshot = || other.snapshot(REGION).unwrap().0;
-    let joined = |peer: &super::super::sync::compare::Snapshot| {
+    let joined = |peer: &Snapshot| {
         one.join(
             REGION,
             peer,
@@ -243,7 +243,7 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
         .unwrap();
     assert!(!won);
     let withdrawal = commit.unwrap().told.unwrap();
-    // In either order, and for those whom the attempt never reached.
+    // In either order, and for replicas that the attempt never reached.
     for first in [true, false] {
         let third = new(3).1;
         apply(&third, &set(&new(2).1, "k", "theirs"));

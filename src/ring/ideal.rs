@@ -1,4 +1,4 @@
-//! Who should own how much: each node's share by weight, under what a partition's owners must look like.
+//! Ideal loads: each node's share by weight, within the constraints on a partition's owners.
 //!
 //! **Each partition.** It has r owners: N different nodes, or all that have weight when they are fewer. Zones share
 //! them as evenly as their sizes allow: there is a level ℓ such that a zone holds all of its nodes if it has no more
@@ -120,10 +120,12 @@ impl Ideal {
                 return;
             }
             free.retain_mut(|zone| {
-                let bound = match () {
-                    () if short >= over && zone.short(partitions) > 0 => zone.least,
-                    () if over >= short && zone.over(partitions) > 0 => zone.most,
-                    () => return true,
+                let bound = if short >= over && zone.short(partitions) > 0 {
+                    zone.least
+                } else if over >= short && zone.over(partitions) > 0 {
+                    zone.most
+                } else {
+                    return true;
                 };
                 let held = partitions * u128::from(bound);
                 zone.take(Level::of(zone.nodes.iter(), held, partitions));

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use super::disk_options::DiskOptions;
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
 use super::memtable::{Memtable, Rows, RowsBack};
 use super::room::Room;
@@ -39,49 +40,19 @@ use super::{
     StoreUsage, Visitor,
 };
 
-const MIB: u64 = 1024 * 1024;
-
-/// How often somebody looks whether tables need merging.
+/// How often the merge thread checks whether tables need merging.
 const MERGE_PAUSE: Duration = Duration::from_millis(500);
 
 /// A store of which no segment was full for so long is idle.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// With fewer removed rows than this in memory nobody minds what they take.
+/// Fewer removed rows than this take too little memory to matter.
 const MANY_REMOVED: usize = 10_000;
 
-/// How often the carrier looks whether merging has caught up.
+/// How often the flush thread checks whether merging has caught up.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What an operator may choose.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DiskOptions {
-    /// Block cache, in bytes.
-    pub cache_bytes: u64,
-    /// Size at which a segment of the write-ahead log is full and its rows are flushed into tables, in bytes. Larger ones
-    /// are compacted less and take more memory: rows take their bytes in the write-ahead log and about 80 more.
-    pub segment_bytes: u64,
-    /// Full segments that may wait for that before writes do, at least one.
-    pub segments_waiting: usize,
-    /// Size of a table, in bytes. Segments and tables are smaller where there is little room.
-    pub table_bytes: u64,
-    /// Compress older levels with lz4. Fixed when the directory is made.
-    pub compress: bool,
-}
-
-impl Default for DiskOptions {
-    fn default() -> Self {
-        DiskOptions {
-            cache_bytes: 256 * MIB,
-            segment_bytes: 64 * MIB,
-            segments_waiting: 3,
-            table_bytes: 64 * MIB,
-            compress: true,
-        }
-    }
-}
-
-/// See the module.
+/// A [`Store`] in a data directory, with its flush and merge threads.
 pub struct DiskStore {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
@@ -90,7 +61,7 @@ pub struct DiskStore {
     dir: DataDir,
 }
 
-/// What the carrier and everybody else have in common.
+/// State shared by the store and its background threads.
 struct Shared {
     path: PathBuf,
     tables: Tables,
@@ -237,7 +208,7 @@ impl Store for DiskStore {
     }
 
     fn is_ready(&self) -> bool {
-        // Whoever appends now is not slow either, or it waits for room itself.
+        // A thread that is appending now is either quick or itself waiting for room.
         self.shared
             .wal
             .try_writer()
@@ -386,7 +357,7 @@ impl Shared {
         }
     }
 
-    /// The same from the end.
+    /// Like `merged`, in descending order.
     fn merged_back(
         &self,
         space: Space,
@@ -460,7 +431,9 @@ impl Shared {
 
     /// Merges tables and makes room as long as the store is open.
     fn merge(&self) {
-        let (mut looked, mut written, mut looked_at) = (Instant::now(), 0, 0);
+        let mut looked = Instant::now();
+        let mut written = 0;
+        let mut looked_at = 0;
         while self.pause() && self.alive().is_ok() {
             let before = std::mem::replace(&mut written, self.wal.writer().len());
             if before == written && looked_at != written {
@@ -517,7 +490,7 @@ impl Shared {
         });
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
-            // A failure is kept and answers whoever writes.
+            // A failure is recorded, and the next write returns it.
             let _ = self.seal(&mut writer);
         }
     }
@@ -539,7 +512,7 @@ impl Shared {
         };
         let mut writer = self.wal.writer();
         if removed >= MANY_REMOVED.max(count / 2) && self.can_rotate(&writer) {
-            // A failure is kept and answers whoever writes.
+            // A failure is recorded, and the next write returns it.
             let _ = self.seal(&mut writer);
         }
     }
@@ -690,22 +663,18 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
     }
 }
 
-/// Makes the write-ahead log of a fresh directory or one of an older format, or reads the one that is there.
+/// Makes the write-ahead log of a fresh directory, or reads the one that is there.
 fn open_wal(dir: &mut DataDir, tables: &Tables) -> Result<(Wal, Recovered), OpenError> {
-    let (place, boot) = (dir.wal(), boot_id());
-    let recovered = if dir.has_wal() {
+    let place = dir.wal();
+    let boot = boot_id();
+    let recovered = if dir.is_fresh() {
+        dir.make_wal()?;
+        Recovered::none()
+    } else {
         let marker = tables
             .marker()
             .map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
         wal::recover(&place, marker, boot)?
-    } else {
-        dir.make_wal()?;
-        if !dir.is_fresh() {
-            tables
-                .migrate()
-                .map_err(|e| OpenError::io(dir.path())(io::Error::other(e)))?;
-        }
-        Recovered::none()
     };
     if let Some(notice) = &recovered.notice {
         tracing::warn!("{}: {notice}", dir.path().display());

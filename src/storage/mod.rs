@@ -23,6 +23,7 @@
 pub mod backup;
 pub mod committer;
 pub mod disk;
+mod disk_options;
 pub mod format;
 pub mod map;
 pub mod memory;
@@ -43,7 +44,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use committer::{Committer, SyncPolicy, Ticket};
-pub use disk::{DiskOptions, DiskStore};
+pub use disk::DiskStore;
+pub use disk_options::DiskOptions;
 pub use format::{Fingerprint, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;
@@ -221,7 +223,7 @@ pub trait Store: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// The same from the end: descending, the last `limit` of them.
+    /// The last `limit` rows of `[from, to)`, descending.
     fn range_back(
         &self,
         space: Space,
@@ -239,7 +241,7 @@ pub trait Store: Send + Sync + 'static {
         }
     }
 
-    /// The same from the end: descending.
+    /// Like `scroll`, in descending order.
     fn scroll_back(&self, space: Space, from: &[u8], to: &[u8]) -> Scroll {
         match self.range_back(space, from, to, usize::MAX) {
             Ok(rows) => Box::new(rows.into_iter().map(Ok)),

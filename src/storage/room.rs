@@ -11,7 +11,7 @@ const LARGEST: u64 = 64 << 20;
 /// Below this, a file costs more than what is in it.
 const SMALLEST: u64 = 256 << 10;
 
-/// A disk, as it is now.
+/// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
     /// Bytes that this process may still write.
@@ -21,7 +21,7 @@ pub struct Room {
 }
 
 impl Room {
-    /// Of the disk on which `path` lies, or will lie once it is made.
+    /// Measures the disk that holds `path`, or will once it is created.
     pub fn at(path: &Path) -> io::Result<Room> {
         let there = path
             .ancestors()
@@ -58,10 +58,8 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_there_yet_has_the_room_of_the_one_that_it_will_lie_in() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, below) = (
-            Room::at(dir.path()).unwrap(),
-            Room::at(&dir.path().join("a/b")).unwrap(),
-        );
+        let here = Room::at(dir.path()).unwrap();
+        let below = Room::at(&dir.path().join("a/b")).unwrap();
         assert!(here.size > 0 && here.size == below.size && here.free <= here.size);
         assert_eq!(
             Room::at(Path::new("not-there")).unwrap().size,

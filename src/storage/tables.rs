@@ -9,8 +9,7 @@
 //! - an ingested table has one sequence number, higher than all before, and appears to readers at once;
 //! - nothing slows an ingestion down when compaction falls behind: [`Tables::behind`] is for the caller to look at;
 //! - an ingestion asks a worker for a step of compaction, whatever room that takes; so there are no workers, and
-//!   [`Tables::merge`] takes the steps for which there is room. Only memtables would need one, and an ingestion flushes those
-//!   that an older format has left;
+//!   [`Tables::merge`] takes the steps for which there is room. Only fjall's memtables would need one;
 //! - tables that were merged or dropped stay on disk as long as a list of tables that names them is remembered; a list is
 //!   forgotten when a later one is older than every snapshot, which is looked at when something is ingested: so
 //!   [`Tables::let_go`] ingests a row;
@@ -40,7 +39,7 @@ use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 use self::moving::Cuts;
-use super::disk::DiskOptions;
+use super::disk_options::DiskOptions;
 use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
 use super::room::Room;
@@ -56,7 +55,7 @@ type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 /// Unmerged tables of a tree from which on they are merged.
 const UNMERGED: u8 = 8;
 
-/// See the module.
+/// The sorted tables of all spaces, in one fjall database.
 pub(super) struct Tables {
     db: Database,
     /// Of each space the tree that it always has.
@@ -65,7 +64,7 @@ pub(super) struct Tables {
     seconds: [OnceLock<Keyspace>; Space::ALL.len()],
     /// Which rows lie in which. Held while a tree is chosen and asked, so that no row is looked for where it was.
     cuts: RwLock<Arc<Cuts>>,
-    /// Held by who writes tables: a move takes the rows as they are.
+    /// Held while tables are written: a move takes the rows as they are.
     writing: Mutex<()>,
     /// Set when a move has failed: the disk may say already what `cuts` does not, so that nothing goes into tables before the
     /// store has been opened again.
@@ -152,7 +151,8 @@ impl Tables {
             })
     }
 
-    /// Takes in all rows of a memtable, durably: first those, then the marker that says so. Twice is as good as once.
+    /// Takes in all rows of a memtable, durably: first those, then the marker that says so.
+    /// Idempotent.
     pub fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
         let _alone = self.writing.lock();
         if self.adrift.load(Ordering::Relaxed) {
@@ -172,16 +172,6 @@ impl Tables {
                 .map_err(|e| reason(&e))
         }))
         .unwrap_or_else(|_| Err("writing tables panicked".into()))
-    }
-
-    /// Moves what an older program left in fjall's journal into tables, and makes sure that it can never come back from
-    /// there: every space gets a row that is newer.
-    pub fn migrate(&self) -> Result<(), String> {
-        let nothing = Memtable::default();
-        Space::ALL.into_iter().try_for_each(|space| {
-            self.ingest_space(space, &nothing, Some(Marker::default()))
-                .map_err(|e| reason(&e))
-        })
     }
 
     /// How far the tables have come.
@@ -280,7 +270,7 @@ impl Tables {
         room.part().min(most).max(least)
     }
 
-    /// Its part of the usage.
+    /// The tables' part of the store's usage.
     pub fn usage(&self, room: Room) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
         StoreUsage {
@@ -315,12 +305,6 @@ impl Tables {
         Space::ALL
             .into_iter()
             .flat_map(|space| self.trees_of(space))
-    }
-
-    /// Rows of the given keys and spaces, in fjall's own journal.
-    #[cfg(test)]
-    pub fn write_as_format_1(&self, rows: impl Iterator<Item = (&'static str, Space)>) {
-        rows.for_each(|(key, space)| self.tree(space, 0).insert(key, "old").unwrap());
     }
 
     /// The rows of one space in order, the marker among them under the key that no row has.

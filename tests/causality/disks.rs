@@ -50,11 +50,9 @@ enum WriteOutcome {
 
 fn run(seed: u64, rule: Return) -> Outcome {
     let mut rng = Rng::new(seed);
-    let (mut machines, mut ghost, mut network) = (
-        Machine::some(3),
-        Ghost::default(),
-        Vec::<(usize, Told)>::new(),
-    );
+    let mut machines = Machine::some(3);
+    let mut ghost = Ghost::default();
+    let mut network = Vec::<(usize, Told)>::new();
     let mut backups: [Option<DiskImage>; 3] = Default::default();
     for _ in 0..200 {
         let me = below(&mut rng, 3);
@@ -120,7 +118,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
     ghost.judge(&converge(&machines, KEYS)?)
 }
 
-/// A delta arrives; whoever doubts itself because of it comes back first, and then takes it.
+/// A delta arrives; a machine that doubts itself because of it comes back first, and then takes it.
 fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outcome {
     let done = machines[to].apply(told).map(drop);
     let doubted = machines[to].replica.is_doubted();

@@ -72,7 +72,7 @@ fn wrong_ways_to_change_owners_are_caught() {
     });
 }
 
-/// A write on its way: whom it has yet to reach, and who has it.
+/// A write on its way: the nodes that it has yet to reach, and those that have it.
 struct Write {
     delta: Delta,
     to_tell: Vec<usize>,
@@ -97,7 +97,8 @@ fn change(seed: u64, rules: Rules) -> Outcome {
         rules,
     };
     let mut coordinator = Replica::new(9);
-    let (mut writes, mut to_sync) = (Vec::new(), shuffled(&mut rng));
+    let mut writes = Vec::new();
+    let mut to_sync = shuffled(&mut rng);
     to_sync.truncate(rules.synced);
     for at in 0..40u8 {
         match rng.below(100) {

@@ -2,9 +2,9 @@
 //!
 //! When keys were last used, and how often: what OBJECT IDLETIME and FREQ answer, and redis-cli finds hot keys by.
 //!
-//! A table of fixed size by hash, of which a key has one place: who shares it takes it away. So it knows the latest, it
-//! costs one line of memory a command, and it is neither stored nor told to anybody. Frequencies are those of Redis: a
-//! logarithmic counter that a minute without use lowers by one.
+//! A fixed-size hash table with one entry per key; a colliding key takes the entry over. It knows
+//! the most recent keys, costs one cache line per command, and is neither stored nor replicated.
+//! Frequencies work as in Redis: a logarithmic counter that drops by one per idle minute.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -81,14 +81,16 @@ impl AccessStats {
         let (Some(place), tag) = self.place(db, key) else {
             return;
         };
-        let (old, at) = (Place::of(place.load(Relaxed)), seconds(now_ms));
-        let new = match self.counted.load(Relaxed) {
-            true => self.counted_on(old, tag, at),
-            false => Place {
+        let old = Place::of(place.load(Relaxed));
+        let at = seconds(now_ms);
+        let new = if self.counted.load(Relaxed) {
+            self.counted_on(old, tag, at)
+        } else {
+            Place {
                 tag,
                 counter: INITIAL,
                 at,
-            },
+            }
         };
         if new != old {
             place.store(new.packed(), Relaxed);
@@ -138,18 +140,20 @@ impl AccessStats {
         let steps = u64::from(counter.saturating_sub(INITIAL)).saturating_mul(STEEPNESS);
         let draw = xxh3_64_with_seed(&tag.to_be_bytes(), self.draws.fetch_add(1, Relaxed));
         let moves = draw.is_multiple_of(steps.saturating_add(1));
-        match old.tag == tag {
-            true => Place {
+        if old.tag == tag {
+            Place {
                 tag,
                 counter: counter.saturating_add(moves.into()),
                 at,
-            },
-            false if moves => Place {
+            }
+        } else if moves {
+            Place {
                 tag,
                 counter: INITIAL,
                 at,
-            },
-            false => old,
+            }
+        } else {
+            old
         }
     }
 

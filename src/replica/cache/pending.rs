@@ -14,8 +14,8 @@ use crate::storage::Ticket;
 pub struct PendingRows {
     /// As they were submitted; none for one that was removed.
     submitted: VecDeque<(Ticket, Bytes, Option<Arc<Cell>>)>,
-    /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in when a range is asked
-    /// for: whoever only writes, or takes from an end, asks for none.
+    /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in
+    /// when a range is asked for: a command that only writes, or takes from an end, asks for none.
     rows: BTreeMap<Bytes, (Option<Arc<Cell>>, Ticket)>,
     sorted: usize,
 }
@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn rows_stay_until_what_they_were_last_submitted_with_is_committed() {
-        let (mut pending, cell) = (PendingRows::default(), Arc::<Cell>::default());
+        let mut pending = PendingRows::default();
+        let cell = Arc::<Cell>::default();
         pending.put("b".into(), Some(cell.clone()), Ticket(1), Ticket(0));
         pending.put("a".into(), Some(cell.clone()), Ticket(2), Ticket(0));
         pending.put("b".into(), None, Ticket(3), Ticket(0));

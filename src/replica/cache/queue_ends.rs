@@ -1,7 +1,7 @@
 //! The queue-end cache.
 //!
-//! What lies at the ends of collections, so that whoever eats one from an end neither searches nor wades through what was
-//! eaten before.
+//! Caches the rows at the ends of collections, so that a pop neither searches the store nor skips
+//! over rows popped earlier.
 //!
 //! The rows of a queue go where the next ones are looked for, and a store that is read in order has to pass all that it was
 //! told is gone until it has tidied up. So the rows next to an end are remembered, all there are from it on up to some place,
@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::row_cache::after;
 use crate::base::kind::{Kind, Tag};
 use crate::model::RowKey;
+use crate::model::row::after;
 
 /// Most orders of a region of which ends are remembered.
 const KEPT: usize = 64;
@@ -25,10 +25,10 @@ const READ: (usize, usize) = (4, 128);
 /// Most rows that are remembered of an end.
 const LONGEST: usize = 256;
 
-/// Whoever asks for more rows than this at once reads them from the store.
+/// Requests for more rows than this go to the store.
 pub const FEW: usize = READ.1;
 
-/// An end of an order.
+/// The first or last end of a collection's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueEnd {
     /// Where rows are least.
@@ -102,7 +102,7 @@ impl QueueEndCache {
         edge.rows.front().cloned()
     }
 
-    /// A row is there from now on, or is not.
+    /// Records that a row now exists, or no longer does.
     pub fn changed(&mut self, row: &[u8], there: bool) {
         if there && self.known.is_empty() {
             return;
@@ -207,7 +207,8 @@ impl CachedEnd {
         match &self.rest {
             Some(rest) if taken.len() == self.rows.len() && !is_over(rest) => {
                 let count = self.reads.max(limit - taken.len());
-                let (rest, far) = (rest.clone(), self.far.clone());
+                let rest = rest.clone();
+                let far = self.far.clone();
                 Err(if self.side == QueueEnd::First {
                     (rest, far, count)
                 } else {
@@ -354,12 +355,10 @@ mod tests {
 
     #[test]
     fn only_what_reaches_to_an_end_is_answered_from_it() {
-        let (mut queue_ends, there) = (
-            QueueEndCache::default(),
-            (0..9)
-                .map(|name| row(b"k", &[name]))
-                .collect::<BTreeSet<_>>(),
-        );
+        let mut queue_ends = QueueEndCache::default();
+        let there = (0..9)
+            .map(|name| row(b"k", &[name]))
+            .collect::<BTreeSet<_>>();
         let (kin, end) = (row(b"k", b""), end_of(&row(b"k", b"")));
         assert!(
             queue_ends.of(QueueEnd::First, &kin, &end).is_none(),

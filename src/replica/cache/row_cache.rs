@@ -10,9 +10,9 @@
 //! write cost on this node's side, nearly all of it waiting for memory. Two rows of one hash are not to be expected in the
 //! life of a cluster (below 2⁻⁶⁰ for ten billion rows), and without the cluster's secret nobody can look for them.
 //!
-//! It lies in shards, each behind a lock. Whoever will need several rows has them looked at beforehand
-//! ([`RowCache::look_at`]): a search waits for memory three or four times over, one line behind the other, and a lock
-//! keeps the next search from beginning meanwhile. Under the locks of all of them the searches run side by side.
+//! The cache is sharded, with a lock per shard. A command that needs several rows prefetches them
+//! ([`RowCache::look_at`]): a lookup takes three or four dependent memory loads, and taking a lock
+//! keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
 
 mod ranges;
 
@@ -30,7 +30,6 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::AccessStats;
-use super::prefetch::AT_ONCE;
 use super::queue_ends::QueueEnd;
 use super::ranks::LARGE;
 use crate::base::codec::Reader;
@@ -65,14 +64,17 @@ pub struct RowCache {
     /// How often something was drawn at random.
     draws: AtomicU64,
     /// When and how often keys were used.
-    pub access_stats: AccessStats,
+    access_stats: AccessStats,
     /// How many entries of a stream go at a time, as it is set.
-    pub stream_block: AtomicU64,
+    stream_block: AtomicU64,
 }
 
 /// A part of the cache, on lines of memory of its own.
 #[repr(align(128))]
 struct Shard(RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>);
+
+/// Rows that are prefetched together.
+pub(super) const AT_ONCE: usize = 16;
 
 /// Most shards: many more than threads that serve.
 const SHARDS: usize = 64;
@@ -162,7 +164,8 @@ impl RowCache {
             complete: complete.clone(),
         };
         let count = (items / SHARD_ROWS).clamp(1, SHARDS).next_power_of_two();
-        let (items, bytes) = (items / count, bytes / count as u64);
+        let items = items / count;
+        let bytes = bytes / count as u64;
         let shard = |_| {
             Shard(RwLock::new(Cache::with(
                 items,
@@ -173,23 +176,27 @@ impl RowCache {
             )))
         };
         let shards = (0..count).map(shard).collect();
-        let (misses, draws) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (hits, access_stats, stream_block) = (
-            Lanes::default(),
-            AccessStats::default(),
-            AtomicU64::new(100),
-        );
         RowCache {
             shards,
             committer,
             seed,
             complete,
-            hits,
-            misses,
-            draws,
-            access_stats,
-            stream_block,
+            hits: Lanes::default(),
+            misses: AtomicU64::new(0),
+            draws: AtomicU64::new(0),
+            access_stats: AccessStats::default(),
+            stream_block: AtomicU64::new(100),
         }
+    }
+
+    /// When and how often keys were used.
+    pub fn access_stats(&self) -> &AccessStats {
+        &self.access_stats
+    }
+
+    /// Sets how many stream entries an approximate trim removes at a time.
+    pub fn set_stream_block(&self, entries: u64) {
+        self.stream_block.store(entries, Ordering::Relaxed);
     }
 
     /// Takes in a stored row, as long as all of them fit.
@@ -204,7 +211,7 @@ impl RowCache {
         self.put_at(self.hash(row), cell, ticket);
     }
 
-    /// The same, for whoever has the row's hash.
+    /// Like [`RowCache::put`], for a caller that already has the row's hash.
     pub fn put_at(&self, hash: u128, cell: Arc<Cell>, ticket: Ticket) {
         let entry = Entry { cell, ticket };
         if let Some(shard) = self.shard(hash) {
@@ -212,8 +219,8 @@ impl RowCache {
         }
     }
 
-    /// Looks at some rows that are about to be asked for, so that what is known of them lies in the processor's cache by
-    /// then: of all of them one line of memory after the other, so that none waits for another row's. Waits for no lock.
+    /// Prefetches rows into the processor's cache, interleaved so that their memory loads overlap.
+    /// Waits for no lock.
     pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
         let locked = |hash: u128| Some((hash, self.shard(hash)?.0.try_read()?));
         let shards: SmallVec<[_; AT_ONCE]> = hashes.filter_map(locked).collect();
@@ -240,7 +247,7 @@ impl RowCache {
             .get((hash >> 64) as usize & (self.shards.len() - 1))
     }
 
-    /// By what a row is found.
+    /// The hash under which a row is cached.
     pub fn hash(&self, row: &[u8]) -> u128 {
         xxh3_128_with_seed(row, self.seed)
     }
@@ -395,17 +402,19 @@ impl RowSource for RegionRows<'_> {
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
         let state = self.state;
-        match self.is_large(row)? {
-            true => state.ranks.borrow_mut().rank(self, row),
-            false => rank::walked(self, row),
+        if self.is_large(row)? {
+            state.ranks.borrow_mut().rank(self, row)
+        } else {
+            rank::walked(self, row)
         }
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         let state = self.state;
-        match self.is_large(kin)? {
-            true => state.ranks.borrow_mut().at_rank(self, kin, rank),
-            false => rank::found(self, kin, rank),
+        if self.is_large(kin)? {
+            state.ranks.borrow_mut().at_rank(self, kin, rank)
+        } else {
+            rank::found(self, kin, rank)
         }
     }
 
@@ -499,10 +508,8 @@ impl RegionRows<'_> {
                 row_hash(self.cache.seed, row, cell)
             });
         };
-        let (mut from, end) = (
-            RowKey::element(row, Kind::Hash.tag(), b""),
-            RowKey::after_key(row),
-        );
+        let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
+        let end = RowKey::after_key(row);
         // There may be as many of them as rows.
         let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
         loop {
@@ -527,15 +534,6 @@ impl RegionRows<'_> {
 
 /// Rows that are read in one go when a key is counted anew.
 const RECOUNTED_AT_ONCE: usize = 1_000;
-
-/// The first row key after `row`.
-pub(in crate::replica) fn after(row: &[u8]) -> Bytes {
-    // What it takes and no more: else it is moved when it grows, and once more when it is shared.
-    let mut next = Vec::with_capacity(row.len() + 1);
-    next.extend_from_slice(row);
-    next.push(0);
-    next.into()
-}
 
 /// The cell without the versions that `clear` superseded.
 pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {

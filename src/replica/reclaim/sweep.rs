@@ -11,9 +11,10 @@ use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::{Cell, Clock, Dot, KeySummary, KindSummary};
 use crate::model::look::{PAGE, kind_of_head};
+use crate::model::row::after;
 use crate::model::{Fault, Look, RowKey, RowSource};
 use crate::replica::apply::RowUpdate;
-use crate::replica::cache::row_cache::{after, decode, without_hidden};
+use crate::replica::cache::row_cache::{decode, without_hidden};
 use crate::replica::region::{RegionState, span};
 use crate::replica::{Intake, Replica};
 use crate::ring::slot::Token;
@@ -67,6 +68,7 @@ impl Replica {
     /// Costs what is due, however many rows there are.
     pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
         let due = self
+            .regions
             .existing(region)
             .map(|state| state.expiry_index.due(now, limit))
             .unwrap_or_default();
@@ -75,7 +77,8 @@ impl Replica {
         }
         // What was counted until now must be found in the store.
         self.committer.commit_pending();
-        let (mut keys, mut doubtful) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut doubtful = Vec::new();
         for token in due {
             self.walk(region, token.raw(), token.raw() + 1, |_, key, cell| {
                 let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
@@ -109,22 +112,20 @@ impl Replica {
 
     /// Whether fields of a hash have ended. If not, its key summary learns when the next one does.
     fn has_ended_fields(&self, region: Region, key: &[u8], now: u64) -> Result<bool, Fault> {
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(false);
         };
         let head = RowKey::head(region.db, key);
-        let mut rows = self.row_cache.of_region(&*self.store, &state);
+        let mut rows = self.rows(&state);
         let before = rows.head(&head)?;
-        let (from, to) = (
-            RowKey::element(&head, Tag::HASH_ENDS, b""),
-            RowKey::after_tag(&head, Tag::HASH_ENDS),
-        );
+        let from = RowKey::element(&head, Tag::HASH_ENDS, b"");
+        let to = RowKey::after_tag(&head, Tag::HASH_ENDS);
         let (first, more) = rows.range(&from, &to, 1)?;
         let first = match (first.into_iter().next(), more) {
             (Some((row, _)), _) => RowKey::element_of(&row)
                 .first_chunk()
                 .map(|raw| u64::from_be_bytes(*raw)),
-            // What is hidden comes first: whoever reaps looks further.
+            // Hidden rows come first: the reaper looks past them.
             (None, Some(_)) => return Ok(true),
             (None, None) => None,
         };
@@ -145,7 +146,9 @@ impl Replica {
 
     /// Whether rows that a clear hides may still be stored, and after which ticket all of them can be found.
     pub fn hidden_until(&self, region: Region) -> Option<Ticket> {
-        self.existing(region).and_then(|state| state.hidden_until)
+        self.regions
+            .existing(region)
+            .and_then(|state| state.hidden_until)
     }
 
     /// Takes rows that the region's clear hides out of the store, `from` on, at most `limit` of them; answers where to go
@@ -159,7 +162,7 @@ impl Replica {
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         let first = if from.is_empty() {
             RowKey::bound(region.db, self.first_token(region))
         } else {
@@ -169,7 +172,7 @@ impl Replica {
             .store
             .range(Space::Data, &first, &self.end_of(region), limit)
             .map_err(fault)?;
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
         let Some(clear) = state.clear.clone() else {
@@ -194,8 +197,8 @@ impl Replica {
     /// Lets go of a region's clear if its clock covers it. To be called when all that [`Replica::purge`] did is in the
     /// store; a clear that came since stays.
     pub fn drop_clear(&self, region: Region) -> Result<(), Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(());
         };
         let covered = state
@@ -209,14 +212,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Keys that were ended by a clock and of which something is left to be done.
+    /// The head rows of keys whose range tombstones still need cleaning up.
     pub fn ended(&self, region: Region) -> Vec<Bytes> {
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Vec::new();
         };
         // What a clear of the region took is nobody's business any more.
         let left = |head: &Bytes| {
-            let cell = self.row_cache.of_region(&*self.store, &state).head(head);
+            let cell = self.rows(&state).head(head);
             cell.map_or(true, |cell| cell.is_ended())
         };
         let ended: BTreeSet<Bytes> = state
@@ -238,7 +241,7 @@ impl Replica {
         from: &Bytes,
         limit: usize,
     ) -> Result<Option<Bytes>, Fault> {
-        self.check_takes(Intake::Removals)?;
+        self.intake.check_takes(Intake::Removals)?;
         let first = if from.is_empty() {
             after(head)
         } else {
@@ -248,10 +251,10 @@ impl Replica {
             .store
             .range(Space::Data, &first, &RowKey::after_key(head), limit)
             .map_err(fault)?;
-        let Some(mut state) = self.existing(region) else {
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(None);
         };
-        let cell = self.row_cache.of_region(&*self.store, &state).head(head)?;
+        let cell = self.rows(&state).head(head)?;
         let Some(hidden) = cell.summary().and_then(|summary| summary.hidden.clone()) else {
             return Ok(None);
         };
@@ -277,11 +280,11 @@ impl Replica {
 
     /// All that `hidden` names has been taken out of the store; if more is hidden meanwhile, that stays to be done.
     pub fn purged_key(&self, region: Region, head: &Bytes, hidden: &Clock) -> Result<(), Fault> {
-        self.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.existing(region) else {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
             return Ok(());
         };
-        let before = self.row_cache.of_region(&*self.store, &state).head(head)?;
+        let before = self.rows(&state).head(head)?;
         let Some(summary) = before
             .summary()
             .filter(|summary| summary.hidden.as_ref() == Some(hidden))
@@ -312,7 +315,8 @@ impl Replica {
 
     /// Whether a region's clock has all of `clear`.
     pub fn covers(&self, region: Region, clear: &Clock) -> bool {
-        self.existing(region)
+        self.regions
+            .existing(region)
             .is_some_and(|state| state.clock.covers(clear))
     }
 
@@ -327,21 +331,21 @@ impl Replica {
         if RowKey::split(row).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
             return self.rewrite_index(state, row, hidden);
         }
-        let cell = self.row_cache.of_region(&*self.store, state).head(row)?;
+        let cell = self.rows(state).head(row)?;
         let mut row_update: SmallVec<[RowUpdate; 1]> = SmallVec::new();
         row_update.push(self.row_update(region, row.clone(), cell.clone(), cell)?);
         self.pass(state, region, row_update, SmallVec::new(), None)
             .map(drop)
     }
 
-    /// The same of an index row, which nobody else knows of.
+    /// Stores an index row without the versions in `hidden`. Index rows are local to this replica.
     fn rewrite_index(
         &self,
         state: &mut RegionState,
         row: &Bytes,
         hidden: &Clock,
     ) -> Result<(), Fault> {
-        let mut cell = Cell::clone(&*self.row_cache.of_region(&*self.store, state).head(row)?);
+        let mut cell = Cell::clone(&*self.rows(state).head(row)?);
         cell.retain(|version| !hidden.contains(version.dot));
         self.store_rows(state, [(row.clone(), Arc::new(cell))])
     }
@@ -373,14 +377,15 @@ impl Replica {
     ) -> Result<(), Fault> {
         let (start, width) = span(self.partitions, region.partition);
         let bound = |token| RowKey::bound(region.db, token);
-        let (mut from, end) = (Some(bound(from.max(start))), bound(to.min(start + width)));
+        let mut from = Some(bound(from.max(start)));
+        let end = bound(to.min(start + width));
         while let Some(first) = from.take() {
             from = self.walk_until_many(region, &first, &end, &mut each)?;
         }
         Ok(())
     }
 
-    /// The same until a key has many rows; answers where to go on behind them.
+    /// Walks head rows until it meets a key with many rows; returns the row key to resume at.
     fn walk_until_many(
         &self,
         region: Region,
@@ -388,13 +393,15 @@ impl Replica {
         end: &Bytes,
         each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
     ) -> Result<Option<Bytes>, Fault> {
-        let Some(state) = self.existing(region) else {
+        let Some(state) = self.regions.existing(region) else {
             return Ok(None);
         };
-        self.check_stored(&state)?;
+        self.intake.check_stored(&state)?;
         let clear = state.clear.clone();
         drop(state);
-        let (mut failed, mut passed, mut next) = (None, 0, None);
+        let mut failed = None;
+        let mut passed = 0;
+        let mut next = None;
         let visited = self.store.visit(Space::Data, first, end, &mut |row, raw| {
             if !RowKey::is_head(row) {
                 passed += 1;

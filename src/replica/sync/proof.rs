@@ -1,5 +1,6 @@
-//! Whether a pull has brought all that it was to bring: looked at before the peer's clock is joined, since what that clock
-//! contains and is not here counts as deleted from then on, for everybody.
+//! Whether a pull has brought all that it was to bring: looked at before the peer's clock is
+//! joined, since what that clock contains and is not here counts as deleted from then on, on all
+//! replicas.
 //!
 //! What differs is found by comparing [key ranges](super::range_digests); this does not go by what that came to. A version that the
 //! peer had seen when the pull began, and still holds, must be here, in the same row, unless it was replaced here meanwhile. Leaves
@@ -7,15 +8,15 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use crate::base::id::Region;
-use crate::causality::{Clock, Dot, Version};
+use crate::causality::{Clock, Dot};
 use crate::metrics;
-use crate::model::{Fault, RowSource};
-use crate::replica::{Pulling, Replica};
+use crate::model::Fault;
+use crate::replica::Replica;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Rows that are read for one answer, and named in it, at most.
@@ -36,6 +37,10 @@ pub struct HeldVersions {
     pub incarnation: u64,
 }
 
+/// Counts the rows that pulls should have brought and did not.
+#[derive(Default)]
+pub(in crate::replica) struct MissedRows(AtomicU64);
+
 impl Replica {
     /// What lives here of the versions that `due` names, in some leaves of a region; in rows from `from` on.
     pub fn held(
@@ -45,7 +50,9 @@ impl Replica {
         from: &Bytes,
         due: &Clock,
     ) -> Result<HeldVersions, Fault> {
-        let (mut rows, mut next, mut left) = (DueRows::new(), None, READ);
+        let mut rows = DueRows::new();
+        let mut next = None;
+        let mut left = READ;
         for leaf in leaves {
             let key_range = self.key_range_of_leaf(region, *leaf);
             if key_range.to <= *from {
@@ -77,22 +84,20 @@ impl Replica {
 
     /// Counts rows that a pull should have brought and had not.
     pub fn note_missed(&self, rows: usize) {
-        self.missed.fetch_add(rows as u64, Ordering::Relaxed);
+        self.missed.0.fetch_add(rows as u64, Ordering::Relaxed);
         metrics::SYNC_MISSED_ROWS.add(rows as u64);
     }
 
-    /// How many that were since the node started: none, unless something is wrong.
+    /// The rows that pulls have missed since the node started: 0 unless something is wrong.
     pub fn missed(&self) -> u64 {
-        self.missed.load(Ordering::Relaxed)
+        self.missed.0.load(Ordering::Relaxed)
     }
 
     /// The leaves among these, each with its hash at a peer, that are not the same here now.
     pub fn unlike(&self, region: Region, leaves: &[(u16, u128)]) -> BTreeSet<u16> {
         let is_same = |(leaf, hash): &(u16, u128)| {
-            let (branch, at) = (
-                usize::from(*leaf) / LEAVES_PER_BRANCH,
-                usize::from(*leaf) % LEAVES_PER_BRANCH,
-            );
+            let branch = usize::from(*leaf) / LEAVES_PER_BRANCH;
+            let at = usize::from(*leaf) % LEAVES_PER_BRANCH;
             self.leaves(region, branch).get(at).unwrap_or(&0) == hash
         };
         leaves
@@ -100,59 +105,5 @@ impl Replica {
             .filter(|leaf| !is_same(leaf))
             .map(|(leaf, _)| *leaf)
             .collect()
-    }
-}
-
-impl Pulling {
-    /// Versions that the peer had seen when the pull began, and this replica had not, or has removed since because the peer was
-    /// said not to have them.
-    pub fn due(&self) -> Clock {
-        self.with(|pull| {
-            let mut due = pull.peer.clock.without(&pull.had);
-            due.join(&pull.dropped);
-            due
-        })
-        .unwrap_or_default()
-    }
-
-    /// Of rows that the peer holds, those of which something due is not here, although nobody is known to have replaced it.
-    pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
-        let mut missing = Vec::new();
-        for (row, dots) in held {
-            if !self.lacking(row, dots.iter().copied())?.is_empty() {
-                missing.push(row.clone());
-            }
-        }
-        // Where the store has failed meanwhile, rows were looked at that it has not got.
-        self.replica.check_sound()?;
-        Ok(missing)
-    }
-
-    /// Puts back what this pull has lost of a row, as the peer has it now: also where the clock here says that it was seen.
-    pub fn restore(&self, row: &Bytes, versions: &[Version]) -> Result<(), Fault> {
-        let lacking = self.lacking(row, versions.iter().map(|version| version.dot))?;
-        let versions = versions
-            .iter()
-            .filter(|version| lacking.contains(&version.dot));
-        self.replica.put_back(self.region, row, versions)
-    }
-
-    fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
-        let state = self.replica.region(self.region);
-        let cell = self
-            .replica
-            .row_cache
-            .of_region(&*self.replica.store, &state)
-            .head(row)?;
-        let hides = self.replica.hides(&state, row)?;
-        let Some(pull) = state.syncs_in_flight.of(&self.peer) else {
-            return Ok(Vec::new());
-        };
-        let is_here =
-            |dot: Dot| cell.holds(dot) || hides.as_ref().is_some_and(|hides| hides.contains(dot));
-        let is_gone = |dot: Dot| pull.gone.contains(dot) && !pull.dropped.contains(dot);
-        Ok(dots
-            .filter(|dot| !is_here(*dot) && !is_gone(*dot))
-            .collect())
     }
 }

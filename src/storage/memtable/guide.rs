@@ -1,4 +1,4 @@
-//! Finding one's way among sorted keys without reading them: of each a number that sorts as it does.
+//! Searching sorted keys without reading them: each key has a short number that sorts as it does.
 //!
 //! The number is the key's first eight bytes. Where many begin alike, as all rows of a large collection do, those say
 //! nothing; then it is the eight bytes behind what all have in common. Whether a key has that too is told by a hash, so
@@ -87,9 +87,10 @@ pub(super) trait Neighbours {
         let mut start = numbers.partition_point(|other| *other < number);
         let rest = numbers.get(start..).unwrap_or_default();
         // Hardly ever more than one, but for the first bytes of a large collection beside others.
-        let alike = match rest.get(1) == Some(&number) {
-            true => rest.partition_point(|other| *other == number),
-            false => usize::from(rest.first() == Some(&number)),
+        let alike = if rest.get(1) == Some(&number) {
+            rest.partition_point(|other| *other == number)
+        } else {
+            usize::from(rest.first() == Some(&number))
         };
         let mut end = start + alike;
         while start < end {

@@ -8,9 +8,10 @@
 //! into: rows before the cut, written anew      from: rows from the cut on; before it, tables that wait to be dropped
 //! ```
 //!
-//! A step writes the next few rows into the other tree, says durably that the cut is behind them, and drops the tables that
-//! lie before it. It takes as much room as those few rows, and a table. When the last row has been moved the trees change
-//! roles. Whoever writes or reads meanwhile goes by the cut.
+//! A step writes the next few rows into the other tree, says durably that the cut is behind them,
+//! and drops the tables that lie before it. It takes as much room as those few rows, and a table.
+//! When the last row has been moved the trees change roles. Concurrent reads and writes go by the
+//! cut.
 //!
 //! A step that was interrupted before the cut was written has left rows behind the cut in the other tree. They are dropped
 //! when the store is opened, before anything is merged with them.
@@ -236,7 +237,9 @@ impl Tables {
         let mut cuts = Cuts::clone(&self.cuts.read());
         let cut = cuts.0[space as usize].clone();
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
-        let (most, mut bytes, mut rows) = (STEP_BYTES.min(free / 8), 0, Vec::new());
+        let most = STEP_BYTES.min(free / 8);
+        let mut bytes = 0;
+        let mut rows = Vec::new();
         let mut left = self
             .db
             .snapshot()
@@ -284,7 +287,7 @@ impl Tables {
         Ok(true)
     }
 
-    /// Lets files go that nobody reads any more.
+    /// Deletes table files that no reader uses any more.
     pub fn let_go(&self) -> Result<(), String> {
         let _alone = self.writing.lock();
         guarded_step(|| self.forget_lists())
@@ -341,7 +344,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::super::disk::DiskOptions;
+    use super::super::super::disk_options::DiskOptions;
     use super::super::super::format::DataDir;
     use super::super::super::memtable::Memtable;
     use super::*;
@@ -401,7 +404,9 @@ mod tests {
     fn rows_are_the_same_whatever_is_moved_written_merged_and_opened_again_meanwhile() {
         let tmp = tempfile::tempdir().unwrap();
         let (mut dir, mut tables) = open(tmp.path());
-        let (mut rng, mut model, mut passes) = (Rng::new(5), BTreeMap::new(), 0);
+        let mut rng = Rng::new(5);
+        let mut model = BTreeMap::new();
+        let mut passes = 0;
         for round in 1..=60u64 {
             let changes: BTreeMap<_, _> = (0..60)
                 .map(|_| {
@@ -495,10 +500,8 @@ mod tests {
         tables.ingest(&memtable(&rows), Marker::default()).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).unwrap());
         // The rows can be moved, the cut cannot be written.
-        let (lists, aside) = (
-            tables.tree(Space::Node, 0).path().join("tables"),
-            tmp.path().join("aside"),
-        );
+        let lists = tables.tree(Space::Node, 0).path().join("tables");
+        let aside = tmp.path().join("aside");
         std::fs::rename(&lists, &aside).unwrap();
         assert!(tables.move_rows(Space::Data, LITTLE).is_err());
         std::fs::rename(&aside, &lists).unwrap();
