@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use super::acl::categories;
+use super::acl::{access_words, access_words_of_call, categories};
 use super::all;
-use super::core::spec::{Across, Combine, Flags, Keys, Spec};
+use super::core::spec::{Across, Combine, Keys, Spec};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use crate::resp::Reply;
 
@@ -186,31 +186,6 @@ fn tips(spec: &Spec) -> impl Iterator<Item = &'static str> {
         Across::Gather => &[],
     };
     spec.tips.iter().chain(derived).copied()
-}
-
-/// What is done to the key that is `at`-th among a command's keys.
-pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
-    match spec.access {
-        [] if spec.flags.has(Flags::WRITE) => &["RW", "access", "update"],
-        [] => &["RO", "access"],
-        [all] => all,
-        each => each.get(at).or(each.last()).copied().unwrap_or_default(),
-    }
-}
-
-/// What one call does to that key: of some commands options decide.
-pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
-    let has = |from: usize, option: &[u8]| {
-        args.iter()
-            .skip(from)
-            .any(|arg| arg.eq_ignore_ascii_case(option))
-    };
-    match spec.name {
-        "SET" if !has(3, b"get") => &["OW", "update"],
-        "BITFIELD" if !has(2, b"set") && !has(2, b"incrby") => &["RO", "access"],
-        "SET" | "BITFIELD" => &["RW", "access", "update"],
-        _ => access_words(spec, at),
-    }
 }
 
 fn access(spec: &Spec, at: usize) -> Reply {

@@ -15,7 +15,7 @@ use redynamo::commands::core::session::ClientMode;
 use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
-use redynamo::commands::scripting::verify::{forbidden, may_call, verify};
+use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
 use redynamo::commands::{Call, CommandError, Session, list, resolve};
 use redynamo::lua::{self, Called, Program};

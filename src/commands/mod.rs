@@ -20,113 +20,25 @@ pub mod geo;
 pub mod hash;
 pub mod help;
 pub mod hyperloglog;
-mod index;
 pub mod list;
 pub mod markdown;
 pub mod node;
-pub mod piece;
+pub mod script_host;
 pub mod scripting;
 pub mod set;
 pub mod stream;
 pub mod string;
+mod table;
 pub mod transactions;
 pub mod zset;
-
-use bytes::Bytes;
 
 pub use self::core::call::Call;
 pub use self::core::errors::{Answer, CommandError};
 pub use self::core::session::Session;
 pub use self::core::spec::Spec;
-pub use index::place;
-
-use self::core::errors::{miscounted, unknown_command, unknown_subcommand};
-
-/// Every command, by family. A static, not a constant: a declaration has one address, by which statistics know it, and a
-/// constant may have one wherever it is named.
-#[rustfmt::skip]
-pub static FAMILIES: &[&[Spec]] = &[
-    string::TABLE,
-    hash::TABLE,
-    hash::LATER,
-    set::TABLE,
-    list::TABLE,
-    zset::TABLE,
-    geo::TABLE,
-    stream::TABLE,
-    bitmap::TABLE,
-    hyperloglog::TABLE,
-    generic::TABLE,
-    node::connection::TABLE,
-    node::pubsub::TABLE,
-    transactions::TABLE,
-    scripting::TABLE,
-    node::server::TABLE,
-    node::cluster::TABLE,
-    dynamo::TABLE,
-    dynamo::DOTTED,
-];
-
-/// Every command; subcommands are their containers' children.
-pub fn all() -> impl Iterator<Item = &'static Spec> + Clone {
-    FAMILIES.iter().flat_map(|family| family.iter())
-}
-
-/// The command of this name, in any case.
-pub fn find(name: &[u8]) -> Option<&'static Spec> {
-    index::commands().find(name)
-}
-
-/// The subcommand of this name, in any case.
-pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
-    container
-        .children
-        .iter()
-        .find(|child| child.name.as_bytes().eq_ignore_ascii_case(name))
-}
-
-/// What `args` call: a command or subcommand that allows so many arguments.
-///
-/// # Errors
-/// Redis' own for an unknown command or subcommand and for a wrong number of arguments.
-pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
-    let spec = lookup(args)?;
-    if spec.allows(args.len()) {
-        Ok(spec)
-    } else {
-        Err(miscounted(spec, args))
-    }
-}
-
-/// The same, however many arguments there are.
-pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
-    let spec = args
-        .first()
-        .and_then(|name| find(name))
-        .ok_or_else(|| unknown_command(args))?;
-    match args.get(1) {
-        Some(sub) if !spec.children.is_empty() => {
-            find_sub(spec, sub).ok_or_else(|| unknown_subcommand(spec.name, sub))
-        }
-        _ => Ok(spec),
-    }
-}
-
-/// The command or subcommand behind a name such as `get` or `client|list`, in any case.
-pub fn by_full_name(name: &[u8]) -> Option<&'static Spec> {
-    let mut parts = name.split(|&byte| byte == b'|');
-    let spec = find(parts.next()?)?;
-    match (parts.next(), parts.next()) {
-        (None, _) => Some(spec),
-        (Some(sub), None) => find_sub(spec, sub),
-        _ => None,
-    }
-}
-
-/// Every command and every subcommand.
-pub fn everything() -> impl Iterator<Item = &'static Spec> + Clone {
-    all().flat_map(|spec| std::iter::once(spec).chain(spec.children))
-}
+pub use self::table::{
+    FAMILIES, all, by_full_name, everything, find, find_sub, inner_at, lookup, place, resolve,
+};
 
 #[cfg(test)]
 mod concurrent_tests;

@@ -3,17 +3,12 @@
 //!
 //! Keys of one slot: one draft, so all or nothing, and isolated. Keys of several: in order, each exact, not isolated.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use parking_lot::Mutex;
-
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
-use crate::base::id::Db;
+pub use crate::commands::core::session::{Multi, Watched, WatchedKey};
 use crate::resp::Reply;
 
 /// The table.
@@ -60,31 +55,6 @@ pub fn aborted(why: CommandError) -> CommandError {
 
 /// A command that cannot be queued.
 pub const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
-
-/// A transaction that a connection has begun.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Multi {
-    /// How many commands are queued.
-    pub queued: u32,
-    /// Bytes of their arguments.
-    pub bytes: u64,
-    /// One could not be queued: EXEC will do nothing.
-    pub failed: bool,
-}
-
-/// A key that is watched.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WatchedKey {
-    /// Its database.
-    pub db: Db,
-    /// Its name.
-    pub key: Bytes,
-    /// What it was when it was looked at: empty if it was absent.
-    pub seen: Bytes,
-}
-
-/// The keys that a connection watches, shared with looks that are under way.
-pub type Watched = Arc<Mutex<Vec<WatchedKey>>>;
 
 fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     if session.multi.is_some() {

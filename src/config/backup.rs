@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use ureq::http::Uri;
 
 use super::schedule::Schedule;
-use super::typed::{Unfit, Values};
+use super::texts::{Unfit, Values};
 use super::types::Secret;
 
 /// Where backups are kept, and when they are made.

@@ -22,6 +22,7 @@ pub mod source;
 mod special;
 mod statement;
 pub mod table;
+mod texts;
 mod tls;
 mod typed;
 mod types;

@@ -1,7 +1,8 @@
 //! What the settings amount to, in lines for people: what a node tells when it starts, and what of it does not work as
 //! somebody who comes from Redis expects.
 
-use super::typed::{Config, Values};
+use super::texts::Values;
+use super::typed::Config;
 use super::{Bind, Requirement};
 
 impl Config {

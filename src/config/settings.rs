@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use super::source::refusal;
 use super::table::{self, Directive, Meaning, Mutability};
-use super::typed::{Config, Values};
+use super::texts::Values;
+use super::typed::Config;
 use super::value::SettingKind;
 use super::{rewrite, statement, users};
 use crate::base::glob;

@@ -8,7 +8,8 @@ use super::error::{self, ConfigError, Origin};
 use super::settings::Settings;
 use super::statement::{self, Statement};
 use super::table::{self, Directive, Meaning};
-use super::typed::{Config, Values};
+use super::texts::Values;
+use super::typed::Config;
 use super::{users, words};
 
 /// The end of the variable that names a file which everything else overrides.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::typed::{Unfit, Values};
+use super::texts::{Unfit, Values};
 use super::types::Secret;
 
 /// The cache of sessions takes its room at once, so there is a limit, also where Redis has none.

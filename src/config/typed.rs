@@ -1,13 +1,11 @@
 //! The settings as the program reads them: typed, checked together, with derived values filled in.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::backup::BackupConfig;
 use super::overview;
-use super::statement::decode;
-use super::table::{self, Directive};
+use super::texts::{Unfit, Values};
 use super::tls::TlsConfig;
 use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
@@ -20,140 +18,6 @@ pub(super) const DEFAULT_PEER_PORT: u16 = 6379 + PEER_PORT_OFFSET;
 const PEER_PORT_OFFSET: u16 = 10_000;
 const ADMIN_PORT_OFFSET: u16 = 20_000;
 const LOOPBACK: &str = "127.0.0.1 -::1";
-
-/// Canonical texts by name; a directive that is missing has its default.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Values {
-    given: BTreeMap<&'static str, String>,
-    /// Secrets that were read from files, by the name of their own setting.
-    from_files: BTreeMap<&'static str, Secret>,
-    /// The `AWS_*` variables. They are no settings, so that `CONFIG REWRITE` never writes them into a file.
-    aws_variables: BTreeMap<String, Secret>,
-}
-
-impl Values {
-    pub(super) fn note_aws_variables(&mut self, environment: &[(String, String)]) {
-        let set = environment
-            .iter()
-            .filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
-        self.aws_variables = set
-            .map(|(name, value)| (name.clone(), Secret::new(value.clone())))
-            .collect();
-    }
-
-    pub(super) fn aws_variable(&self, name: &str) -> Option<&Secret> {
-        self.aws_variables.get(name)
-    }
-
-    /// The text of a setting.
-    pub(super) fn text(&self, directive: &Directive) -> &str {
-        self.given
-            .get(directive.name)
-            .map_or(directive.default, String::as_str)
-    }
-
-    /// Gives a setting a text.
-    pub(super) fn put(&mut self, directive: &Directive, text: String) {
-        self.given.insert(directive.name, text);
-    }
-
-    pub(super) fn named(&self, name: &'static str) -> &str {
-        table::find(name).map_or("", |directive| self.text(directive))
-    }
-
-    pub(super) fn number<T: std::str::FromStr>(&self, name: &'static str) -> Result<T, Unfit> {
-        self.named(name)
-            .parse()
-            .map_err(|_| Unfit::new(name, "the number is too large for this machine"))
-    }
-
-    pub(super) fn yes(&self, name: &'static str) -> bool {
-        self.named(name) == "yes"
-    }
-
-    pub(super) fn owned(&self, name: &'static str) -> String {
-        self.named(name).to_owned()
-    }
-
-    pub(super) fn optional(&self, name: &'static str) -> Option<String> {
-        Some(self.owned(name)).filter(|text| !text.is_empty())
-    }
-
-    /// A file beside the data, as in Redis, which goes to `dir` before it opens one. Without `dir` it stays where it was
-    /// started.
-    pub(super) fn file(&self, name: &'static str) -> Option<PathBuf> {
-        let path = PathBuf::from(self.optional(name)?);
-        Some(
-            self.given
-                .get("dir")
-                .map_or(path.clone(), |dir| Path::new(dir).join(path)),
-        )
-    }
-
-    /// Reads the files of secrets whose settings are `wanted`. The end of the line is no part of a secret.
-    pub(super) fn read_secrets(&mut self, wanted: impl Fn(&str) -> bool) -> Result<(), Unfit> {
-        for secret in table::all().filter(|directive| directive.concealed) {
-            let Some(Directive { name, .. }) = table::find(&format!("{}-file", secret.name)) else {
-                continue;
-            };
-            let Some(path) = self.file(name) else {
-                self.from_files.remove(secret.name);
-                continue;
-            };
-            if !self.text(secret).is_empty() {
-                return Err(Unfit::new(
-                    name,
-                    format!("{} and {name} cannot both be set", secret.name),
-                ));
-            }
-            if wanted(name) {
-                let wrong = |why: &str| Unfit::new(name, format!("{}: {why}", path.display()));
-                let text =
-                    decode(&std::fs::read(&path).map_err(|error| wrong(&error.to_string()))?);
-                let text = text.trim_end_matches(['\r', '\n']);
-                if text.is_empty() || text.contains(['\n', char::REPLACEMENT_CHARACTER]) {
-                    return Err(wrong("it must hold one line of UTF-8 text"));
-                }
-                self.from_files
-                    .insert(secret.name, Secret::new(text.to_owned()));
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) fn secret(&self, name: &'static str) -> Option<Secret> {
-        self.optional(name)
-            .map(Secret::new)
-            .or_else(|| self.from_files.get(name).cloned())
-    }
-
-    fn milliseconds(&self, name: &'static str) -> Result<Duration, Unfit> {
-        self.number(name).map(Duration::from_millis)
-    }
-
-    /// Seconds, where 0 stands for never.
-    fn seconds(&self, name: &'static str) -> Result<Option<Duration>, Unfit> {
-        Ok(Some(self.number(name)?)
-            .filter(|seconds| *seconds > 0)
-            .map(Duration::from_secs))
-    }
-}
-
-/// Settings that do not fit together: the one to change, and why.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Unfit {
-    pub(super) name: &'static str,
-    pub(super) why: String,
-}
-
-impl Unfit {
-    pub(super) fn new(name: &'static str, why: impl Into<String>) -> Unfit {
-        Unfit {
-            name,
-            why: why.into(),
-        }
-    }
-}
 
 /// A snapshot of the settings. Made whole, never changed: [`super::Settings`] swaps one for the next.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,7 +25,7 @@ use crate::base::id::Db;
 use crate::commands::acl::CallSite;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
-use crate::commands::scripting::verify::{may_call, unwaited, verify};
+use crate::commands::script_host::verify::{may_call, unwaited, verify};
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::lua::{Called, ScriptHost};
 use crate::node::Node;

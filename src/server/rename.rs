@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use crate::commands::core::errors::unknown_command;
-use crate::commands::dynamo::inner_at;
+use crate::commands::inner_at;
 use crate::commands::{Call, CommandError, Spec, find, lookup};
 use crate::resp::Arguments;
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::denial::{CallSite, Denial};
+use crate::commands::core::denial::{CallSite, Denial};
 use crate::commands::core::facts::ClientFacts;
 use crate::commands::node::client_list::line;
 use crate::resp::Reply;

@@ -4,22 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::denial::{CallSite, Denial};
-use super::user::{PasswordHash, User};
+use super::user::User;
 use super::users::Users;
 use crate::base::id::Db;
+use crate::commands::core::credential::Credential;
+use crate::commands::core::denial::{CallSite, Denial};
 use crate::commands::{Call, Session};
-
-/// What a client shows to be a user.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Credential {
-    /// Nothing: enough for a user with `nopass`.
-    Nothing,
-    /// A password.
-    Password(PasswordHash),
-    /// A certificate that names the user.
-    Certificate,
-}
 
 /// What a session remembers of its user.
 #[derive(Debug, Clone, Default)]

@@ -9,7 +9,6 @@
 //! This file has the subcommands.
 
 mod categories;
-mod denial;
 mod denial_log;
 mod login;
 mod needs;
@@ -23,20 +22,22 @@ mod users;
 use bytes::Bytes;
 
 pub use self::categories::{CATEGORIES, categories};
-pub use self::denial::{CallSite, Denial, DenialReason};
 pub use self::denial_log::DenialLog;
-pub use self::login::{Credential, Login};
+pub use self::login::Login;
+pub use self::needs::{access_words, access_words_of_call};
 pub use self::record::UserRecord;
 pub use self::rule::{BadRule, RuleError, is_word};
-pub use self::user::{PasswordHash, User};
+pub use self::user::User;
 pub use self::users::{Declared, Users};
 use super::core::call::Call;
+pub use super::core::credential::{Credential, PasswordHash};
 use super::core::errors::{Answer, CommandError, miscounted, misused};
 use super::core::host::Host;
 use super::core::session::{DEFAULT_USER, Session};
 use super::core::spec::{Flags, Group, Handler, Spec};
 use super::help;
 use super::{everything, lookup};
+pub use crate::commands::core::denial::{CallSite, Denial, DenialReason};
 use crate::resp::Reply;
 
 /// The subcommands.

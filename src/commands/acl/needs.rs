@@ -2,9 +2,10 @@
 
 use std::sync::LazyLock;
 
+use bytes::Bytes;
+
 use super::categories::categories;
-use crate::commands::core::spec::{Group, Keys, Reach};
-use crate::commands::docs::{access_words, access_words_of_call};
+use crate::commands::core::spec::{Flags, Group, Keys, Reach};
 use crate::commands::{Call, Spec, by_full_name, everything, find, place};
 
 /// The right to read a key.
@@ -78,4 +79,29 @@ fn rights(words: &[&str]) -> u8 {
         "insert" | "update" | "delete" => rights | WRITE,
         _ => rights,
     })
+}
+
+/// What is done to the key that is `at`-th among a command's keys.
+pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
+    match spec.access {
+        [] if spec.flags.has(Flags::WRITE) => &["RW", "access", "update"],
+        [] => &["RO", "access"],
+        [all] => all,
+        each => each.get(at).or(each.last()).copied().unwrap_or_default(),
+    }
+}
+
+/// What one call does to that key: of some commands options decide.
+pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
+    let has = |from: usize, option: &[u8]| {
+        args.iter()
+            .skip(from)
+            .any(|arg| arg.eq_ignore_ascii_case(option))
+    };
+    match spec.name {
+        "SET" if !has(3, b"get") => &["OW", "update"],
+        "BITFIELD" if !has(2, b"set") && !has(2, b"incrby") => &["RO", "access"],
+        "SET" | "BITFIELD" => &["RW", "access", "update"],
+        _ => access_words(spec, at),
+    }
 }

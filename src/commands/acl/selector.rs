@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use super::denial::{Denial, DenialReason};
 use super::needs::{Needs, READ, WRITE, rights_for_key};
 use super::permitted::Permitted;
 use super::rule::{RuleError, is_word};
@@ -11,6 +10,7 @@ use crate::base::glob;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::Call;
+use crate::commands::core::denial::{Denial, DenialReason};
 use crate::commands::core::spec::{Flags, Handler, Reach};
 
 /// A pattern for keys or channels.

@@ -1,61 +1,16 @@
 //! A user: whether it may log in, with which passwords, and its selectors.
 
-use std::fmt;
-
 use bytes::Bytes;
-use ring::digest::{SHA256, digest};
 use subtle::{Choice, ConstantTimeEq};
 
-use super::denial::{Denial, DenialReason};
 use super::needs::Needs;
 use super::rule::{BadRule, MAX_RULES, RuleError, rules_of};
 use super::selector::{Selector, narrower};
 use crate::base::id::Db;
 use crate::commands::Call;
+use crate::commands::core::credential::PasswordHash;
+use crate::commands::core::denial::{Denial, DenialReason};
 use crate::resp::{Reply, inline};
-
-/// The SHA-256 of a password in hexadecimal digits, as Redis keeps it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct PasswordHash([u8; 64]);
-
-impl PasswordHash {
-    /// Hashes a password.
-    pub fn of(password: &[u8]) -> PasswordHash {
-        let mut digits = [0; 64];
-        for (pair, byte) in digits
-            .chunks_exact_mut(2)
-            .zip(digest(&SHA256, password).as_ref())
-        {
-            pair.copy_from_slice(
-                &[byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]),
-            );
-        }
-        PasswordHash(digits)
-    }
-
-    fn parse(digits: &[u8]) -> Result<PasswordHash, RuleError> {
-        let is_hex = digits
-            .iter()
-            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        digits
-            .try_into()
-            .ok()
-            .filter(|_| is_hex)
-            .map(PasswordHash)
-            .ok_or(RuleError::Hash)
-    }
-
-    /// The digits.
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl fmt::Debug for PasswordHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("***")
-    }
-}
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -367,5 +322,19 @@ impl User {
                 .chain(fields(&self.root))
                 .chain([("selectors", selectors)]),
         )
+    }
+}
+
+impl PasswordHash {
+    fn parse(digits: &[u8]) -> Result<PasswordHash, RuleError> {
+        let is_hex = digits
+            .iter()
+            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        digits
+            .try_into()
+            .ok()
+            .filter(|_| is_hex)
+            .map(PasswordHash)
+            .ok_or(RuleError::Hash)
     }
 }

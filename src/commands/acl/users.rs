@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::record::UserRecord;
-use super::user::{PasswordHash, User};
+use super::user::User;
+use crate::commands::core::credential::PasswordHash;
 use crate::commands::core::session::DEFAULT_USER;
 
 const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();

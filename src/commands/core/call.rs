@@ -3,9 +3,8 @@
 use bytes::Bytes;
 
 use super::errors::{CommandError, NOT_AN_INTEGER, SYNTAX};
-use super::spec::{Handler, Spec};
+use super::spec::Spec;
 use crate::base::num::parse_i64;
-use crate::commands::resolve;
 
 /// A command as a client sent it. Its number of arguments has been checked.
 #[derive(Debug, Clone, Copy)]
@@ -33,18 +32,6 @@ impl<'a> Call<'a> {
         Cursor {
             rest: self.args.get(at..).unwrap_or_default(),
         }
-    }
-
-    /// The call that this one runs, if it is a prefix such as `DYNAMO.WITH`.
-    pub fn behind_prefix(&self) -> Option<Call<'a>> {
-        let Handler::Prefix(run) = self.spec.run else {
-            return None;
-        };
-        let args = self.args.get(run(self).ok()?.1..)?;
-        Some(Call {
-            spec: resolve(args).ok()?,
-            args,
-        })
     }
 
     /// The keys, in order.

@@ -9,6 +9,9 @@ use super::spec::Spec;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
 
+/// The error for a payload whose value cannot be read.
+pub const BAD_FORMAT: &str = "ERR Bad data format";
+
 /// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandError {

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use super::call::Call;
 use super::errors::CommandError;
 use super::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
+use super::operator::OperatorRequest;
+use super::requests::News;
 use super::session::{Session, Subscription};
 use super::spec::{Flags, Group, Spec};
 use crate::commands::acl::{DenialLog, Users};
-use crate::commands::dynamo::operate::OperatorRequest;
-use crate::commands::node::pubsub::News;
 use crate::resp::Reply;
 
 /// The node that a command runs on, as far as commands may know and change it.

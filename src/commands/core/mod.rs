@@ -1,9 +1,14 @@
 //! What every command is built from: its declaration, its call, errors, the session and the host.
 
+pub mod across;
 pub mod call;
+pub mod credential;
+pub mod denial;
 pub mod errors;
 pub mod facts;
 pub mod host;
+pub mod operator;
+pub mod requests;
 pub mod session;
 pub mod spec;
 pub mod syntax;

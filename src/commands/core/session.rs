@@ -1,15 +1,17 @@
 //! A session: what a connection is, as far as commands may know and change it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
+use super::credential::Credential;
 use super::errors::{CommandError, NO_AUTH};
 use super::spec::{Flags, Group, Spec};
 use crate::base::id::Db;
-use crate::commands::acl::{Credential, Login};
-use crate::commands::node::follow::Follower;
-use crate::commands::transactions::{Multi, Watched};
+use crate::commands::acl::Login;
+use crate::rdb::write::RdbVersion;
 pub use crate::resp::Protocol;
 
 /// The user of a connection that has not logged in as another.
@@ -323,6 +325,50 @@ fn goes_with_listening(spec: &Spec) -> bool {
     let subscribes = spec.group == Group::PubSub && spec.flags.has(Flags::NOSCRIPT);
     subscribes || (spec.container.is_empty() && matches!(spec.name, "PING" | "QUIT" | "RESET"))
 }
+
+/// What a replica, or a tool that acts as one, has asked for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Follower {
+    /// The command by which it asked for a snapshot, once it has.
+    pub command: Option<&'static str>,
+    /// The port on which it serves clients.
+    pub port: u16,
+    /// Whether it wants no changes after the snapshot.
+    pub snapshot_only: bool,
+    /// Whether the snapshot is to have no keys.
+    pub without_keys: bool,
+    /// Whether it is to have no functions.
+    pub without_functions: bool,
+    /// The version of RDB; none for the oldest that holds the data.
+    pub version: Option<RdbVersion>,
+    /// Whether it is `redynamo export`, which gets a summary, and all slots in either mode.
+    pub exports: bool,
+}
+
+/// A transaction that a connection has begun.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Multi {
+    /// How many commands are queued.
+    pub queued: u32,
+    /// Bytes of their arguments.
+    pub bytes: u64,
+    /// One could not be queued: EXEC will do nothing.
+    pub failed: bool,
+}
+
+/// A key that is watched.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WatchedKey {
+    /// Its database.
+    pub db: Db,
+    /// Its name.
+    pub key: Bytes,
+    /// What it was when it was looked at: empty if it was absent.
+    pub seen: Bytes,
+}
+
+/// The keys that a connection watches, shared with looks that are under way.
+pub type Watched = Arc<Mutex<Vec<WatchedKey>>>;
 
 #[cfg(test)]
 mod tests {

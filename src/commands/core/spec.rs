@@ -2,16 +2,15 @@
 
 use bytes::Bytes;
 
+pub use super::across::{Across, Combine};
 use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::host::Host;
+use super::requests::{AboutScripts, Listening, Migration, ScriptCall};
 use super::session::{Quorum, Session};
 use super::waiting::Waits;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
-use crate::commands::dump::migrate::Migration;
-use crate::commands::node::pubsub::Listening;
-use crate::commands::scripting::{AboutScripts, ScriptCall};
 use crate::model::{Draft, View};
 use crate::ring::Slot;
 
@@ -253,27 +252,6 @@ pub enum ClusterCall {
         /// For how long, in milliseconds; 0 for ever.
         timeout_ms: u64,
     },
-}
-
-/// What becomes of a command whose keys lie in several partitions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Across {
-    /// Each partition answers for its own keys, and the answers are put together.
-    Split(Combine),
-    /// The coordinator of the first key gathers the other keys' images, runs the command, and sends what it writes to
-    /// the others' coordinators. Not atomic across partitions.
-    Gather,
-}
-
-/// How the answers of a split command become one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Combine {
-    /// Integers are added.
-    Sum,
-    /// Arrays with one element per key are put in the order of the keys.
-    Interleave,
-    /// `OK` if all say so, else the first that does not.
-    AllOk,
 }
 
 /// Where keys stand among the arguments (the name is argument 0).

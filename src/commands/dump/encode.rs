@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::Cell;
 use crate::causality::expiry::of_whole;
-use crate::commands::piece;
+use crate::commands::elements::piece;
 use crate::commands::stream::StreamEncoder;
 use crate::model::look::{PAGE, seen};
 use crate::model::name::member_of;

@@ -1,12 +1,12 @@
 //! The arguments of `MIGRATE`. The server talks to the target.
 
-use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use crate::commands::core::errors::SYNTAX;
+pub use crate::commands::core::requests::{MigrateTarget, Migration};
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::{Call, CommandError, Session};
@@ -16,45 +16,6 @@ const KEY: usize = 3;
 const OPTIONS: usize = 6;
 
 const DEFAULT_TIMEOUT_MS: u64 = 1000;
-
-/// What `MIGRATE` was asked to do.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Migration {
-    /// Where the keys go.
-    pub target: MigrateTarget,
-    /// The database there.
-    pub db: i64,
-    /// How long the target may be silent.
-    pub timeout: Duration,
-    /// Which keys.
-    pub keys: Vec<Bytes>,
-    /// Whether they stay here as well.
-    pub copy: bool,
-    /// Whether they replace keys of the target.
-    pub replace: bool,
-    /// Whether the target may be a node of a Redis Cluster that is importing their slot.
-    pub asking: bool,
-}
-
-/// A server, and the login for it.
-#[derive(Clone, PartialEq, Eq)]
-pub struct MigrateTarget {
-    /// A name or an address.
-    pub host: Bytes,
-    /// The port, as the client wrote it.
-    pub port: Bytes,
-    /// The arguments of `AUTH`; empty for no login.
-    pub login: Vec<Bytes>,
-}
-
-impl fmt::Debug for MigrateTarget {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Target")
-            .field("host", &self.host)
-            .field("port", &self.port)
-            .finish_non_exhaustive()
-    }
-}
 
 /// Each option in upper case, with the positions of its values. The parser, the rights to keys and the logs all go by
 /// this, so that none takes a password for a key.

@@ -6,6 +6,7 @@ use crate::base::kind::Kind;
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::Call;
+pub use crate::commands::core::errors::BAD_FORMAT;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, invalid_expire};
 use crate::commands::list::{End, push};
 use crate::commands::stream::restore_stream;
@@ -18,8 +19,6 @@ use crate::resp::Reply;
 
 /// The error for a payload whose last ten bytes do not fit.
 pub const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
-/// The error for a payload whose value cannot be read.
-pub const BAD_FORMAT: &str = "ERR Bad data format";
 const TOO_LARGE: &str =
     "ERR the collection is too large for one command; 'redynamo import' writes it in parts";
 

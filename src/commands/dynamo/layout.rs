@@ -12,66 +12,11 @@ use crate::base::id::Db;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
+pub use crate::commands::core::operator::{LayoutEdit, OfLayout};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 
-/// A change of the next layout. Nodes are called by id or name.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LayoutEdit {
-    /// A member owns data, or a larger or smaller part of it: of this weight, in this zone, or as it says itself.
-    Join {
-        /// Which.
-        node: String,
-        /// Its part of the data, relative to others'; 0: it gives away what it has and stays.
-        weight: Option<u32>,
-        /// What it may fail together with.
-        zone: Option<String>,
-    },
-    /// A member stands in another zone.
-    Zone {
-        /// Which.
-        node: String,
-        /// What it may fail together with.
-        zone: String,
-    },
-    /// A member gives away what it has, then it leaves the cluster.
-    Leave(String),
-    /// A member that is away for good leaves the cluster.
-    Remove(String),
-    /// The same, and another one gets its place.
-    Replace {
-        /// Who is away.
-        gone: String,
-        /// Who owns nothing yet.
-        by: String,
-    },
-    /// Keys have so many owners: those of one database, or of all that have no number of their own.
-    Replicas {
-        /// How many; none: as many as those of all others.
-        replicas: Option<u8>,
-        /// Of which database.
-        db: Option<Db>,
-    },
-}
-
-/// What is asked about layouts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OfLayout {
-    /// The one in force, the one on its way, and what is staged.
-    Show,
-    /// What a change would move; without one, what all that is staged would.
-    Plan(Option<LayoutEdit>),
-    /// Stage a change; in one go if it is to be committed.
-    Change(LayoutEdit, bool),
-    /// Have all that is staged happen.
-    Commit,
-    /// Drop it.
-    Revert,
-    /// How far the change on its way has come.
-    Transfers,
-}
-
-pub(super) const LAYOUT: Spec = sub(
+pub(in crate::commands) const LAYOUT: Spec = sub(
     "LAYOUT",
     "[SHOW | PLAN [change] | STAGE change | COMMIT | REVERT]",
     Handler::Node(layout),
@@ -83,7 +28,7 @@ pub(super) const LAYOUT: Spec = sub(
 )
 .arity(-2)
 .flags(Flags::ADMIN);
-pub(super) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
+pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
     .doc(
         "Tells how far a change of owners has come, and whom it waits for.",
         SINCE,
@@ -98,49 +43,49 @@ const fn change(name: &'static str, syntax: &'static str, arity: i16, doc: &'sta
         .flags(Flags::ADMIN)
 }
 
-pub(super) const JOIN: Spec = change(
+pub(in crate::commands) const JOIN: Spec = change(
     "JOIN",
     "node [WEIGHT weight] [ZONE zone]",
     -3,
     "Has a member own its part of the data.",
 );
-pub(super) const LEAVE: Spec = change(
+pub(in crate::commands) const LEAVE: Spec = change(
     "LEAVE",
     "node",
     3,
     "Has a member give away what it owns, then leave the cluster.",
 );
-pub(super) const DRAIN: Spec = change(
+pub(in crate::commands) const DRAIN: Spec = change(
     "DRAIN",
     "node",
     3,
     "Has a member give away what it owns, and stay.",
 );
-pub(super) const REMOVE: Spec = change(
+pub(in crate::commands) const REMOVE: Spec = change(
     "REMOVE",
     "node",
     3,
     "Removes a member that is away for good. It cannot come back.",
 );
-pub(super) const REPLACE: Spec = change(
+pub(in crate::commands) const REPLACE: Spec = change(
     "REPLACE",
     "gone-node node",
     4,
     "Removes a member that is away for good, and gives its place to another one.",
 );
-pub(super) const WEIGHT: Spec = change(
+pub(in crate::commands) const WEIGHT: Spec = change(
     "WEIGHT",
     "node weight",
     4,
     "Changes how much of the data a member owns.",
 );
-pub(super) const ZONE: Spec = change(
+pub(in crate::commands) const ZONE: Spec = change(
     "ZONE",
     "node zone",
     4,
     "Changes the zone of a member: owners are spread over zones.",
 );
-pub(super) const REPLICAS: Spec = change(
+pub(in crate::commands) const REPLICAS: Spec = change(
     "REPLICAS",
     "<replicas | -> [DB db]",
     -3,

@@ -11,10 +11,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::layout::{
-    DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
-};
-use self::operate::{BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SLOW, SYNC, TERMS};
 use super::core::call::{Call, Cursor, int};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::host::Host;
@@ -37,19 +33,9 @@ use crate::model::score::{of_value, to_value};
 use crate::model::{Draft, Fault, Look, RowKey, View, Visible};
 use crate::resp::Reply;
 
-/// The container.
-pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
-    .doc(
-        "Siblings, contexts, quorums, and where keys lie.",
-        SINCE,
-        "Depends on the subcommand",
-    )
-    .arity(-2)
-    .children(SUBCOMMANDS)];
-
 pub(super) const SINCE: &str = "0.1.0";
 
-const GET: Spec = sub(
+pub(super) const GET: Spec = sub(
     "GET",
     "key [FIELD field | MEMBER member | ENTRY id | INDEX index]",
     Handler::Read(get),
@@ -61,7 +47,7 @@ const GET: Spec = sub(
 )
 .arity(-3)
 .keys(KEY);
-const PUT: Spec = sub(
+pub(super) const PUT: Spec = sub(
     "PUT",
     "key context value [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds] \
      [FIELD field | MEMBER member | INDEX index]",
@@ -75,7 +61,7 @@ const PUT: Spec = sub(
 .arity(-5)
 .flags(Flags::DENYOOM)
 .keys(KEY);
-const DEL: Spec = sub(
+pub(super) const DEL: Spec = sub(
     "DEL",
     "key context [FIELD field | MEMBER member | ENTRY id | INDEX index | KIND kind]",
     Handler::Write(del),
@@ -87,7 +73,7 @@ const DEL: Spec = sub(
 )
 .arity(-4)
 .keys(KEY);
-const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]", Handler::Session(quorum))
+pub(super) const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]", Handler::Session(quorum))
     .doc(
         "Sets, or shows, how many replicas in how many zones answer this connection's reads and writes, and which count.",
         SINCE,
@@ -95,33 +81,7 @@ const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STR
     )
     .arity(-2)
     .flags(Flags::FAST);
-const WITH: Spec = sub(
-    "WITH",
-    "[R replicas] [W replicas] [ZONES zones] [STRICT] [REPORT] command [arg ...]",
-    Handler::Prefix(with),
-)
-.doc(
-    "Runs one command with a quorum of its own; with REPORT, says which replicas answered.",
-    SINCE,
-    "As the command that follows",
-)
-.arity(-3)
-.flags(Flags::MOVABLEKEYS)
-.keys(Keys::Found(keys_of_inner));
-const TRACE: Spec = sub(
-    "TRACE",
-    "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]",
-    Handler::Prefix(trace),
-)
-.doc(
-    "Runs one command and says what became of it, step by step, with the time of each.",
-    SINCE,
-    "As the command that follows",
-)
-.arity(-3)
-.flags(Flags::MOVABLEKEYS)
-.keys(Keys::Found(keys_of_inner));
-const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
+pub(super) const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     .doc(
         "Returns which nodes own a key, which of them are alive, and what each holds.",
         SINCE,
@@ -130,53 +90,16 @@ const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     .arity(3)
     .flags(Flags::READONLY)
     .keys(KEY);
-const STATUS: Spec = sub("STATUS", "", Handler::Cluster(|_, _| Ok(ClusterCall::Status)))
+pub(super) const STATUS: Spec = sub("STATUS", "", Handler::Cluster(|_, _| Ok(ClusterCall::Status)))
     .doc(
         "Shows the whole cluster in lines for people: who is there, how each node is, and what is wrong.",
         SINCE,
         "O(N), N the number of nodes",
     )
     .arity(2);
-const HELP: Spec = sub("HELP", "", Handler::Node(help))
+pub(super) const HELP: Spec = sub("HELP", "", Handler::Node(help))
     .doc("Lists the subcommands.", SINCE, "O(1)")
     .arity(2);
-
-const SUBCOMMANDS: &[Spec] = &[
-    GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
-    LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP,
-    BACKUPS, RESTORE, HELP,
-];
-
-/// The same commands, each as one word.
-pub const DOTTED: &[Spec] = &[
-    dotted(GET, "DYNAMO.GET"),
-    dotted(PUT, "DYNAMO.PUT"),
-    dotted(DEL, "DYNAMO.DEL"),
-    dotted(QUORUM, "DYNAMO.QUORUM"),
-    dotted(WITH, "DYNAMO.WITH"),
-    dotted(TRACE, "DYNAMO.TRACE"),
-    dotted(WHERE, "DYNAMO.WHERE"),
-    dotted(STATUS, "DYNAMO.STATUS"),
-    dotted(NODES, "DYNAMO.NODES"),
-    dotted(HINTS, "DYNAMO.HINTS"),
-    dotted(SYNC, "DYNAMO.SYNC"),
-    dotted(TERMS, "DYNAMO.TERMS"),
-    dotted(BACKUP, "DYNAMO.BACKUP"),
-    dotted(BACKUPS, "DYNAMO.BACKUPS"),
-    dotted(RESTORE, "DYNAMO.RESTORE"),
-    dotted(HOT, "DYNAMO.HOT"),
-    dotted(SLOW, "DYNAMO.SLOW"),
-    dotted(LAYOUT, "DYNAMO.LAYOUT"),
-    dotted(TRANSFERS, "DYNAMO.TRANSFERS"),
-    dotted(JOIN, "DYNAMO.JOIN"),
-    dotted(LEAVE, "DYNAMO.LEAVE"),
-    dotted(DRAIN, "DYNAMO.DRAIN"),
-    dotted(REMOVE, "DYNAMO.REMOVE"),
-    dotted(REPLACE, "DYNAMO.REPLACE"),
-    dotted(WEIGHT, "DYNAMO.WEIGHT"),
-    dotted(ZONE, "DYNAMO.ZONE"),
-    dotted(REPLICAS, "DYNAMO.REPLICAS"),
-];
 
 const KEY: Keys = Keys::Range {
     first: 2,
@@ -186,20 +109,6 @@ const KEY: Keys = Keys::Range {
 
 pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, run).of("DYNAMO")
-}
-
-const fn dotted(mut spec: Spec, name: &'static str) -> Spec {
-    spec.name = name;
-    spec.container = "";
-    spec.arity = if spec.arity < 0 {
-        spec.arity + 1
-    } else {
-        spec.arity - 1
-    };
-    if let Keys::Range { .. } = spec.keys {
-        spec.keys = Keys::FIRST;
-    }
-    spec
 }
 
 /// Where a call's own arguments begin: after one word or two.
@@ -537,7 +446,7 @@ fn take_settings(rest: &mut Cursor, mut quorum: Quorum) -> Result<Quorum, Comman
 }
 
 /// Takes `R n`, `W n`, `ZONES n`, `STRICT` and `REPORT`, in any order, off the front.
-fn take_quorum(rest: &mut Cursor) -> Result<Quorum, CommandError> {
+pub(super) fn take_quorum(rest: &mut Cursor) -> Result<Quorum, CommandError> {
     let mut quorum = Quorum::default();
     loop {
         if rest.take("STRICT") {
@@ -587,63 +496,6 @@ fn zones(arg: &Bytes) -> Result<Option<u8>, CommandError> {
         )
         .into()),
     }
-}
-
-/// The quorum of one command, and at which argument that command begins.
-fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
-    let (quorum, at) = split(call)?;
-    let inner = super::resolve(call.args.get(at..).unwrap_or_default())?;
-    if matches!(inner.run, Handler::Prefix(_)) {
-        return Err("ERR DYNAMO WITH and DYNAMO TRACE cannot be nested".into());
-    }
-    Ok((quorum, at))
-}
-
-/// The same for a command that is to be explained.
-fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
-    let (quorum, at) = with(call)?;
-    Ok((
-        Quorum {
-            trace: true,
-            ..quorum
-        },
-        at,
-    ))
-}
-
-/// The same, whatever the command is.
-fn split(call: &Call) -> Result<(Quorum, usize), CommandError> {
-    let mut rest = call.cursor(first(call));
-    let quorum = take_quorum(&mut rest)?;
-    if rest.rest().is_empty() {
-        return Err("ERR DYNAMO WITH needs a command".into());
-    }
-    Ok((quorum, call.args.len() - rest.rest().len()))
-}
-
-/// At which argument of a prefix the command behind it begins; none if it is no prefix, or a wrong one.
-pub fn inner_at(call: &Call) -> Option<usize> {
-    matches!(call.spec.run, Handler::Prefix(_))
-        .then(|| split(call).ok())?
-        .map(|(_, at)| at)
-}
-
-/// The keys of the command that a prefix runs.
-fn keys_of_inner(args: &[Bytes]) -> Vec<usize> {
-    let Ok(spec) = super::resolve(args) else {
-        return Vec::new();
-    };
-    let Ok((_, at)) = with(&Call { spec, args }) else {
-        return Vec::new();
-    };
-    let inner = args.get(at..).unwrap_or_default();
-    let positions = super::resolve(inner)
-        .map(|spec| spec.keys.positions(inner))
-        .unwrap_or_default();
-    positions
-        .into_iter()
-        .map(|position| position + at)
-        .collect()
 }
 
 fn place(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
@@ -715,43 +567,6 @@ mod tests {
                 zones: Some(2),
                 ..Quorum::default()
             }
-        );
-    }
-
-    #[test]
-    fn a_prefix_says_how_the_command_behind_it_is_to_be_run() {
-        let split_of = |line: &str| {
-            let args = inline::split(line.as_bytes()).unwrap();
-            with(&Call {
-                spec: super::super::resolve(&args).unwrap(),
-                args: &args,
-            })
-        };
-        let plain = Quorum::default();
-        assert_eq!(split_of("DYNAMO WITH GET k"), Ok((plain, 2)));
-        let asked = Quorum {
-            write: Some(3),
-            strict: Some(true),
-            report: true,
-            ..plain
-        };
-        assert_eq!(
-            split_of("DYNAMO.WITH strict W 3 REPORT SET k v"),
-            Ok((asked, 5))
-        );
-        assert_eq!(
-            split_of("DYNAMO WITH R 1 GET k"),
-            Ok((
-                Quorum {
-                    read: Some(1),
-                    ..plain
-                },
-                4
-            ))
-        );
-        assert!(
-            split_of("DYNAMO WITH STRICT REPORT").is_err()
-                && split_of("DYNAMO WITH R GET k").is_err()
         );
     }
 

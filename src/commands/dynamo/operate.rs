@@ -3,96 +3,31 @@
 
 use bytes::Bytes;
 
-use super::layout::OfLayout;
 use super::{SINCE, first, sub};
 use crate::base::id::Partition;
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
+pub use crate::commands::core::operator::{OperatorRequest, Restore, Return, SyncScope};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 
-/// What an operator asks a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OperatorRequest {
-    /// Every member: an array of maps.
-    Nodes,
-    /// Hints, by the owner that they are kept for.
-    Hints,
-    /// How old what was verified is, what is running, what was repaired, and the slice of background work.
-    Sync,
-    /// When one partition was verified, with whom.
-    SyncOf(Partition),
-    /// Begin to sync.
-    SyncNow(SyncScope),
-    /// The keys that this node's clients use most lately.
-    Hot,
-    /// The latest slow commands, with what became of them if that is kept: as many.
-    Slow(usize),
-    /// Who coordinates under which term: one partition, or all that this node owns.
-    Terms(Option<Partition>),
-    /// How it stands with backups.
-    Backups,
-    /// Write what this node holds into a backup of this name.
-    Backup(String),
-    /// The backups that were found last.
-    BackupList {
-        /// Begin to look for them again.
-        refresh: bool,
-    },
-    /// Restore a backup.
-    Restore(Restore),
-    /// Who owns what, and changes of that.
-    Layout(OfLayout),
-}
-
-/// What is to be restored, and how.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restore {
-    /// The backup's name.
-    pub name: String,
-    /// With its history, or by new writes.
-    pub how: Return,
-    /// Go on although files are missing or damaged.
-    pub partial: bool,
-}
-
-/// How a backup comes back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Return {
-    /// With its history, as another node's rows would: what was deleted since stays deleted.
-    AsItWas,
-    /// By writes of its keys, but those that are there.
-    Anew,
-}
-
-/// What is to be synced.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SyncScope {
-    /// Everything that this node owns, with everyone.
-    All,
-    /// One partition, with everyone.
-    Partition(Partition),
-    /// Everything that it shares with one node, of this id or name.
-    Node(String),
-}
-
-pub(super) const NODES: Spec = sub("NODES", "", Handler::Node(nodes))
+pub(in crate::commands) const NODES: Spec = sub("NODES", "", Handler::Node(nodes))
     .doc(
         "Lists the members of the cluster as this node sees them, and why.",
         SINCE,
         "O(N), N the number of nodes",
     )
     .arity(2);
-pub(super) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints))
+pub(in crate::commands) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints))
     .doc(
         "Tells what this node keeps for owners that are away: how much, and since when.",
         SINCE,
         "O(N), N the number of nodes",
     )
     .arity(2);
-pub(super) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
+pub(in crate::commands) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
     .doc(
         "Tells when partitions were last found equal with their other owners, and what was repaired; NOW begins to sync.",
         SINCE,
@@ -100,7 +35,7 @@ pub(super) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms))
+pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms))
     .doc(
         "Tells who coordinates each partition that this node owns, and under which term.",
         SINCE,
@@ -108,7 +43,7 @@ pub(super) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms))
     )
     .arity(-2);
 
-pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
+pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
         "Begins to write all that this node holds into a backup, and verifies it; without a name, tells how far it is.",
         SINCE,
@@ -116,7 +51,7 @@ pub(super) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(super) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
+pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
     .doc(
         "Lists the backups that this node found at the last REFRESH, which reads their location in the background.",
         SINCE,
@@ -132,7 +67,7 @@ pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTI
     )
     .arity(-3)
     .flags(Flags::ADMIN);
-pub(super) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
+pub(in crate::commands) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
     .doc(
         "Returns the keys that clients of this node use most lately, with about how many commands a second they get.",
         SINCE,
@@ -140,7 +75,7 @@ pub(super) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
     )
     .arity(2)
     .flags(Flags::ADMIN);
-pub(super) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(slow))
+pub(in crate::commands) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(slow))
     .doc(
         "Returns the latest slow commands as SLOWLOG does, with their steps if 'slowlog-trace' is on.",
         SINCE,

@@ -7,7 +7,8 @@ use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
-use crate::commands::{list, piece};
+use crate::commands::elements::piece;
+use crate::commands::list;
 use crate::model::{Look, View};
 use crate::resp::Reply;
 

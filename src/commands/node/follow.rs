@@ -6,31 +6,13 @@ use crate::base::num::parse_u64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
+pub use crate::commands::core::session::Follower;
 use crate::commands::core::session::{ReplyMode, Session};
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
 
 /// The word by which `REPLCONF export` leaves the version to the node.
 pub const ANY_VERSION: &str = "auto";
-
-/// What a replica, or a tool that acts as one, has asked for.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Follower {
-    /// The command by which it asked for a snapshot, once it has.
-    pub command: Option<&'static str>,
-    /// The port on which it serves clients.
-    pub port: u16,
-    /// Whether it wants no changes after the snapshot.
-    pub snapshot_only: bool,
-    /// Whether the snapshot is to have no keys.
-    pub without_keys: bool,
-    /// Whether it is to have no functions.
-    pub without_functions: bool,
-    /// The version of RDB; none for the oldest that holds the data.
-    pub version: Option<RdbVersion>,
-    /// Whether it is `redynamo export`, which gets a summary, and all slots in either mode.
-    pub exports: bool,
-}
 
 pub(super) fn replconf(call: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     let (pairs, []) = call.cursor(1).rest().as_chunks::<2>() else {

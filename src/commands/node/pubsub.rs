@@ -11,6 +11,7 @@ use bytes::Bytes;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::host::Host;
+pub use crate::commands::core::requests::{Listening, News};
 use crate::commands::core::session::{Session, Subscription};
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Reach, Spec};
 use crate::commands::help;
@@ -136,39 +137,6 @@ const fn sub(
         .of("PUBSUB")
         .arity(2)
         .flags(Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE))
-}
-
-/// A message, and where it was sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct News {
-    /// Whether the channel is a shard channel.
-    pub shard: bool,
-    /// Its name.
-    pub channel: Bytes,
-    /// What was said.
-    pub message: Bytes,
-}
-
-/// What is asked about the subscribers of nodes. Each answers with an array: of names, or of numbers in the order of
-/// the channels asked for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Listening {
-    /// Names of channels that have subscribers, and that a pattern fits.
-    Channels {
-        /// Of shard channels.
-        shard: bool,
-        /// Only those that it fits.
-        pattern: Option<Bytes>,
-    },
-    /// How many subscribers channels have.
-    Numbers {
-        /// Of shard channels.
-        shard: bool,
-        /// Their names.
-        channels: Vec<Bytes>,
-    },
-    /// Patterns that have subscribers.
-    Patterns,
 }
 
 impl Listening {

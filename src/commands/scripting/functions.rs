@@ -1,11 +1,10 @@
 //! Functions: scripts that the cluster keeps under a name, in libraries.
 
-use bytes::Bytes;
-
 use super::{AboutScripts, RUNS, Script, ScriptCall};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{CommandError, misused};
+pub use crate::commands::core::requests::{AboutFunctions, Policy};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::commands::help;
@@ -129,51 +128,6 @@ const fn sub(
         .of("FUNCTION")
         .arity(2)
         .flags(Flags::NOSCRIPT)
-}
-
-/// What is asked about functions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AboutFunctions {
-    /// Know this library; in place of one of its name, if that may be.
-    Load {
-        /// Its text.
-        code: Bytes,
-        /// Whether it may replace one.
-        replace: bool,
-    },
-    /// Forget a library.
-    Delete(Bytes),
-    /// Forget all.
-    Flush,
-    /// Which are there?
-    List {
-        /// Only those whose name fits.
-        pattern: Option<Bytes>,
-        /// With their text.
-        with_code: bool,
-    },
-    /// What runs?
-    Stats,
-    /// All as one text.
-    Dump,
-    /// Take in such a text.
-    Restore {
-        /// It.
-        payload: Bytes,
-        /// What becomes of those that are there.
-        policy: Policy,
-    },
-}
-
-/// What becomes of the libraries that are there when others are restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Policy {
-    /// They go.
-    Flush,
-    /// They stay, and none may come twice.
-    Append,
-    /// Those of the same name are replaced.
-    Replace,
 }
 
 fn asked(about: AboutFunctions) -> Result<ClusterCall, CommandError> {

@@ -1,23 +1,23 @@
-//! Scripts, as far as a client has to do with them: how they are called, loaded and ended. [`single_partition`] runs one over a draft.
+//! Scripts, as far as a client has to do with them: how they are called, loaded and ended.
+//! `script_host` runs the commands that they call.
 //!
 //! A script is a transaction whose commands are not known beforehand. Who serves the connection finds its text and where it
 //! runs; this table only says what was asked for.
 
 pub mod functions;
-pub mod single_partition;
-pub mod verify;
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use self::functions::AboutFunctions;
 use super::core::call::Call;
 use super::core::errors::CommandError;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::help;
+pub use super::script_host::{single_partition, verify};
 use crate::base::num::parse_i64;
+pub use crate::commands::core::requests::{AboutScripts, Script, ScriptCall};
 
 /// The table.
 pub static TABLE: &[Spec] = &[
@@ -125,46 +125,6 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
         .of("SCRIPT")
         .arity(2)
         .flags(Flags::NOSCRIPT)
-}
-
-/// How a script is called.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ScriptCall {
-    /// Which.
-    pub script: Script,
-    /// Which of the arguments are keys; those behind them are the script's arguments.
-    pub keys: Range<usize>,
-    /// It may not write, whatever it says itself.
-    pub read_only: bool,
-}
-
-/// Which script is meant.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Script {
-    /// This one.
-    Text(Bytes),
-    /// The one whose text has this SHA-1, in lower case.
-    Sha(Bytes),
-    /// The function of this name.
-    Function(Bytes),
-}
-
-/// What is asked about scripts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AboutScripts {
-    /// Know this one: answers its SHA-1.
-    Load(Bytes),
-    /// Are these known? Answers 1 or 0 for each.
-    Exist(Vec<Bytes>),
-    /// Forget all.
-    Flush,
-    /// End what runs too long.
-    Kill {
-        /// It is a function; else a script.
-        function: bool,
-    },
-    /// About functions.
-    Functions(AboutFunctions),
 }
 
 /// What nodes tell each other about scripts.

@@ -7,23 +7,13 @@ use bytes::Bytes;
 use super::members_from;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
+pub use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::member_of;
 use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, Look, Ttl, View};
 use crate::resp::Reply;
-
-/// What is made of several sets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
-    /// What all have.
-    Inter,
-    /// What any has.
-    Union,
-    /// What the first has and no other.
-    Diff,
-}
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
     show(call, view, Operation::Inter)

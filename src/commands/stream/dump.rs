@@ -8,7 +8,7 @@ use super::log::Log;
 use super::opened::{Opened, field_texts, pending_of, sides_of};
 use crate::base::kind::Tag;
 use crate::commands::CommandError;
-use crate::commands::dump::BAD_FORMAT;
+use crate::commands::core::errors::BAD_FORMAT;
 use crate::model::{Draft, Element, Fault};
 use crate::rdb::write::{
     ConsumerState, Delivery, EncodedValue, GroupState, RdbVersion, StreamState, StreamWriter,

@@ -1,73 +1,16 @@
 //! Members with their scores: one by its name, several in their order, and a whole sorted set in place of a key.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 
 use crate::base::kind::{Kind, Tag};
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
-use crate::commands::elements::{READ_AT_ONCE, member_of, name_of};
+pub use crate::commands::elements::scored::{Scored, place_at, score_of};
+use crate::commands::elements::{READ_AT_ONCE, name_of};
 use crate::model::look::{HeldKind, NEAR, PAGE, Span};
-use crate::model::score::{SCORE_BYTES, place_of, score_at, to_value};
-use crate::model::{Draft, Element, Fault, Look, Ttl, View, Visible};
+use crate::model::score::to_value;
+use crate::model::{Draft, Element, Fault, Look, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
-
-/// A member and its score.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Scored {
-    /// The member.
-    pub member: Bytes,
-    /// Its score.
-    pub score: f64,
-}
-
-impl Scored {
-    /// What an element of a sorted set is.
-    pub fn of(element: &Element, now: u64) -> Scored {
-        Scored {
-            member: member_of(element),
-            score: score_of(element, now),
-        }
-    }
-
-    /// What an index row stands for.
-    fn indexed(element: &Element) -> Scored {
-        let (place, name) = (element.name.first_chunk(), &element.name);
-        let score = score_at(place.map_or(0, |place| u64::from_be_bytes(*place)));
-        Scored {
-            member: name.slice(SCORE_BYTES.min(name.len())..),
-            score,
-        }
-    }
-
-    /// Where it stands: how its index row is called.
-    pub fn place(&self) -> Bytes {
-        place_at(place_of(self.score), &self.member)
-    }
-
-    /// The order of sorted sets: by score, then by member.
-    pub fn order(&self, other: &Scored) -> Ordering {
-        place_of(self.score)
-            .cmp(&place_of(other.score))
-            .then_with(|| self.member.cmp(&other.member))
-    }
-
-    /// Member and score as replies.
-    pub fn pair(self) -> (Reply, Reply) {
-        (Reply::Bulk(self.member), Reply::Double(self.score))
-    }
-}
-
-/// The name of the index row of a member whose score has this place.
-pub fn place_at(place: u64, member: &[u8]) -> Bytes {
-    [&place.to_be_bytes(), member].concat().into()
-}
-
-/// The score that an element has.
-pub fn score_of(element: &Element, now: u64) -> f64 {
-    Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
-}
 
 /// The score of a member of what was opened.
 pub fn score(

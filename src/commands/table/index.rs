@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::OnceLock;
 
-use super::core::spec::Spec;
 use super::{all, everything};
+use crate::commands::core::spec::Spec;
 
 /// No command has a longer name.
 const MAX_NAME: usize = 32;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::commands::Spec;
+use super::spec::Spec;
 
 /// What was missing. Of the denials of several selectors the greatest is told: that selector came nearest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +65,12 @@ pub struct Denial {
 const MAX_OBJECT_BYTES: usize = 1024;
 
 impl Denial {
-    pub(super) fn new(reason: DenialReason, command: &Spec, args: &[Bytes], at: usize) -> Denial {
+    pub(in crate::commands) fn new(
+        reason: DenialReason,
+        command: &Spec,
+        args: &[Bytes],
+        at: usize,
+    ) -> Denial {
         match args.get(at).filter(|_| at > 0) {
             Some(arg) => Denial {
                 at,

@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
-use super::elements::member_of;
-use super::zset::Scored;
+use super::member_of;
+use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::model::look::HeldKind;

@@ -2,13 +2,15 @@
 //!
 //! Both go by how they are called in rows: see [`name`]. Who wants another order has rows of another kind.
 
+pub mod piece;
+pub mod scored;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::core::call::{Call, Cursor, int};
 use super::core::errors::{Answer, CommandError, SYNTAX};
-use super::piece;
 use crate::base::glob;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};

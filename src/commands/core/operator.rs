@@ -1,0 +1,124 @@
+//! Parsed requests of an operator: members, syncs, backups and layouts.
+
+use crate::base::id::{Db, Partition};
+
+/// What an operator asks a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OperatorRequest {
+    /// Every member: an array of maps.
+    Nodes,
+    /// Hints, by the owner that they are kept for.
+    Hints,
+    /// How old what was verified is, what is running, what was repaired, and the slice of background work.
+    Sync,
+    /// When one partition was verified, with whom.
+    SyncOf(Partition),
+    /// Begin to sync.
+    SyncNow(SyncScope),
+    /// The keys that this node's clients use most lately.
+    Hot,
+    /// The latest slow commands, with what became of them if that is kept: as many.
+    Slow(usize),
+    /// Who coordinates under which term: one partition, or all that this node owns.
+    Terms(Option<Partition>),
+    /// How it stands with backups.
+    Backups,
+    /// Write what this node holds into a backup of this name.
+    Backup(String),
+    /// The backups that were found last.
+    BackupList {
+        /// Begin to look for them again.
+        refresh: bool,
+    },
+    /// Restore a backup.
+    Restore(Restore),
+    /// Who owns what, and changes of that.
+    Layout(OfLayout),
+}
+
+/// What is to be restored, and how.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restore {
+    /// The backup's name.
+    pub name: String,
+    /// With its history, or by new writes.
+    pub how: Return,
+    /// Go on although files are missing or damaged.
+    pub partial: bool,
+}
+
+/// How a backup comes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Return {
+    /// With its history, as another node's rows would: what was deleted since stays deleted.
+    AsItWas,
+    /// By writes of its keys, but those that are there.
+    Anew,
+}
+
+/// What is to be synced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SyncScope {
+    /// Everything that this node owns, with everyone.
+    All,
+    /// One partition, with everyone.
+    Partition(Partition),
+    /// Everything that it shares with one node, of this id or name.
+    Node(String),
+}
+
+/// A change of the next layout. Nodes are called by id or name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LayoutEdit {
+    /// A member owns data, or a larger or smaller part of it: of this weight, in this zone, or as it says itself.
+    Join {
+        /// Which.
+        node: String,
+        /// Its part of the data, relative to others'; 0: it gives away what it has and stays.
+        weight: Option<u32>,
+        /// What it may fail together with.
+        zone: Option<String>,
+    },
+    /// A member stands in another zone.
+    Zone {
+        /// Which.
+        node: String,
+        /// What it may fail together with.
+        zone: String,
+    },
+    /// A member gives away what it has, then it leaves the cluster.
+    Leave(String),
+    /// A member that is away for good leaves the cluster.
+    Remove(String),
+    /// The same, and another one gets its place.
+    Replace {
+        /// Who is away.
+        gone: String,
+        /// Who owns nothing yet.
+        by: String,
+    },
+    /// Keys have so many owners: those of one database, or of all that have no number of their own.
+    Replicas {
+        /// How many; none: as many as those of all others.
+        replicas: Option<u8>,
+        /// Of which database.
+        db: Option<Db>,
+    },
+}
+
+/// What is asked about layouts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OfLayout {
+    /// The one in force, the one on its way, and what is staged.
+    Show,
+    /// What a change would move; without one, what all that is staged would.
+    Plan(Option<LayoutEdit>),
+    /// Stage a change; in one go if it is to be committed.
+    Change(LayoutEdit, bool),
+    /// Have all that is staged happen.
+    Commit,
+    /// Drop it.
+    Revert,
+    /// How far the change on its way has come.
+    Transfers,
+}

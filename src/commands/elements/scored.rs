@@ -1,0 +1,66 @@
+//! A member of a sorted set with its score, and the order of such members.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+
+use super::member_of;
+use crate::model::score::{SCORE_BYTES, place_of, score_at};
+use crate::model::{Element, Visible};
+use crate::resp::Reply;
+
+/// A member and its score.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Scored {
+    /// The member.
+    pub member: Bytes,
+    /// Its score.
+    pub score: f64,
+}
+
+impl Scored {
+    /// What an element of a sorted set is.
+    pub fn of(element: &Element, now: u64) -> Scored {
+        Scored {
+            member: member_of(element),
+            score: score_of(element, now),
+        }
+    }
+
+    /// What an index row stands for.
+    pub(in crate::commands) fn indexed(element: &Element) -> Scored {
+        let (place, name) = (element.name.first_chunk(), &element.name);
+        let score = score_at(place.map_or(0, |place| u64::from_be_bytes(*place)));
+        Scored {
+            member: name.slice(SCORE_BYTES.min(name.len())..),
+            score,
+        }
+    }
+
+    /// Where it stands: how its index row is called.
+    pub fn place(&self) -> Bytes {
+        place_at(place_of(self.score), &self.member)
+    }
+
+    /// The order of sorted sets: by score, then by member.
+    pub fn order(&self, other: &Scored) -> Ordering {
+        place_of(self.score)
+            .cmp(&place_of(other.score))
+            .then_with(|| self.member.cmp(&other.member))
+    }
+
+    /// Member and score as replies.
+    pub fn pair(self) -> (Reply, Reply) {
+        (Reply::Bulk(self.member), Reply::Double(self.score))
+    }
+}
+
+/// The score that an element has.
+pub fn score_of(element: &Element, now: u64) -> f64 {
+    Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
+}
+
+/// The name of the index row of a member whose score has this place.
+pub fn place_at(place: u64, member: &[u8]) -> Bytes {
+    [&place.to_be_bytes(), member].concat().into()
+}

@@ -1,0 +1,72 @@
+//! The rows of the dynamo family together with the prefixes, as subcommands and as dotted words.
+
+use super::prefix::{TRACE, WITH};
+use crate::commands::core::spec::{Group, Handler, Keys, Spec};
+use crate::commands::dynamo::layout::{
+    DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
+};
+use crate::commands::dynamo::operate::{
+    BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SLOW, SYNC, TERMS,
+};
+use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE};
+
+/// The container.
+pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Container)
+    .doc(
+        "Siblings, contexts, quorums, and where keys lie.",
+        SINCE,
+        "Depends on the subcommand",
+    )
+    .arity(-2)
+    .children(SUBCOMMANDS)];
+
+const SUBCOMMANDS: &[Spec] = &[
+    GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
+    LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP,
+    BACKUPS, RESTORE, HELP,
+];
+
+/// The same commands, each as one word.
+pub const DOTTED: &[Spec] = &[
+    dotted(GET, "DYNAMO.GET"),
+    dotted(PUT, "DYNAMO.PUT"),
+    dotted(DEL, "DYNAMO.DEL"),
+    dotted(QUORUM, "DYNAMO.QUORUM"),
+    dotted(WITH, "DYNAMO.WITH"),
+    dotted(TRACE, "DYNAMO.TRACE"),
+    dotted(WHERE, "DYNAMO.WHERE"),
+    dotted(STATUS, "DYNAMO.STATUS"),
+    dotted(NODES, "DYNAMO.NODES"),
+    dotted(HINTS, "DYNAMO.HINTS"),
+    dotted(SYNC, "DYNAMO.SYNC"),
+    dotted(TERMS, "DYNAMO.TERMS"),
+    dotted(BACKUP, "DYNAMO.BACKUP"),
+    dotted(BACKUPS, "DYNAMO.BACKUPS"),
+    dotted(RESTORE, "DYNAMO.RESTORE"),
+    dotted(HOT, "DYNAMO.HOT"),
+    dotted(SLOW, "DYNAMO.SLOW"),
+    dotted(LAYOUT, "DYNAMO.LAYOUT"),
+    dotted(TRANSFERS, "DYNAMO.TRANSFERS"),
+    dotted(JOIN, "DYNAMO.JOIN"),
+    dotted(LEAVE, "DYNAMO.LEAVE"),
+    dotted(DRAIN, "DYNAMO.DRAIN"),
+    dotted(REMOVE, "DYNAMO.REMOVE"),
+    dotted(REPLACE, "DYNAMO.REPLACE"),
+    dotted(WEIGHT, "DYNAMO.WEIGHT"),
+    dotted(ZONE, "DYNAMO.ZONE"),
+    dotted(REPLICAS, "DYNAMO.REPLICAS"),
+];
+
+const fn dotted(mut spec: Spec, name: &'static str) -> Spec {
+    spec.name = name;
+    spec.container = "";
+    spec.arity = if spec.arity < 0 {
+        spec.arity + 1
+    } else {
+        spec.arity - 1
+    };
+    if let Keys::Range { .. } = spec.keys {
+        spec.keys = Keys::FIRST;
+    }
+    spec
+}

@@ -1,0 +1,102 @@
+//! The table of all commands, and look-ups in it. No family imports it.
+
+mod dynamo;
+mod index;
+mod prefix;
+
+use bytes::Bytes;
+
+pub use self::index::place;
+pub use self::prefix::inner_at;
+use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
+use super::core::spec::Spec;
+use super::{
+    bitmap, generic, geo, hash, hyperloglog, list, node, scripting, set, stream, string,
+    transactions, zset,
+};
+
+/// Every command, by family. A static, not a constant: a declaration has one address, by which statistics know it, and a
+/// constant may have one wherever it is named.
+#[rustfmt::skip]
+pub static FAMILIES: &[&[Spec]] = &[
+    string::TABLE,
+    hash::TABLE,
+    hash::LATER,
+    set::TABLE,
+    list::TABLE,
+    zset::TABLE,
+    geo::TABLE,
+    stream::TABLE,
+    bitmap::TABLE,
+    hyperloglog::TABLE,
+    generic::TABLE,
+    node::connection::TABLE,
+    node::pubsub::TABLE,
+    transactions::TABLE,
+    scripting::TABLE,
+    node::server::TABLE,
+    node::cluster::TABLE,
+    dynamo::TABLE,
+    dynamo::DOTTED,
+];
+
+/// Every command; subcommands are their containers' children.
+pub fn all() -> impl Iterator<Item = &'static Spec> + Clone {
+    FAMILIES.iter().flat_map(|family| family.iter())
+}
+
+/// The command of this name, in any case.
+pub fn find(name: &[u8]) -> Option<&'static Spec> {
+    index::commands().find(name)
+}
+
+/// The subcommand of this name, in any case.
+pub fn find_sub(container: &Spec, name: &[u8]) -> Option<&'static Spec> {
+    container
+        .children
+        .iter()
+        .find(|child| child.name.as_bytes().eq_ignore_ascii_case(name))
+}
+
+/// What `args` call: a command or subcommand that allows so many arguments.
+///
+/// # Errors
+/// Redis' own for an unknown command or subcommand and for a wrong number of arguments.
+pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+    let spec = lookup(args)?;
+    if spec.allows(args.len()) {
+        Ok(spec)
+    } else {
+        Err(miscounted(spec, args))
+    }
+}
+
+/// The same, however many arguments there are.
+pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
+    let spec = args
+        .first()
+        .and_then(|name| find(name))
+        .ok_or_else(|| unknown_command(args))?;
+    match args.get(1) {
+        Some(sub) if !spec.children.is_empty() => {
+            find_sub(spec, sub).ok_or_else(|| unknown_subcommand(spec.name, sub))
+        }
+        _ => Ok(spec),
+    }
+}
+
+/// The command or subcommand behind a name such as `get` or `client|list`, in any case.
+pub fn by_full_name(name: &[u8]) -> Option<&'static Spec> {
+    let mut parts = name.split(|&byte| byte == b'|');
+    let spec = find(parts.next()?)?;
+    match (parts.next(), parts.next()) {
+        (None, _) => Some(spec),
+        (Some(sub), None) => find_sub(spec, sub),
+        _ => None,
+    }
+}
+
+/// Every command and every subcommand.
+pub fn everything() -> impl Iterator<Item = &'static Spec> + Clone {
+    all().flat_map(|spec| std::iter::once(spec).chain(spec.children))
+}
