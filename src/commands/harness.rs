@@ -17,7 +17,7 @@ use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
 use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
-use redynamo::commands::{Call, CommandError, Session, list, resolve};
+use redynamo::commands::{Call, CommandError, Prefixed, Session, list, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
 use redynamo::model::{
@@ -311,10 +311,7 @@ impl TestReplica {
                 })
             }
             Handler::Cluster(run) => self.sweep(run(&call, &self.session)?),
-            Handler::Prefix(run) => {
-                let (_, at) = run(&call)?;
-                self.answer(&args[at..])
-            }
+            Handler::Prefix(options) => self.answer(Prefixed::parse(&call, options)?.inner.args),
             Handler::Script(run) => self.script(run(&call)?, args),
             Handler::Session(run) => run(&call, &mut self.session, &self.host),
             Handler::Node(run) => run(&call, &self.session, &self.host),

@@ -17,8 +17,10 @@ pub const fn spec(container: &'static str, group: Group, since: &'static str) ->
 }
 
 /// `HELP` of any container: each subcommand with its syntax and its sentence.
-pub fn help(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(super::find(call.spec.container.as_bytes()).map_or(Reply::Nil, of))
+pub fn help(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    Ok(host
+        .find_command(call.spec.container.as_bytes())
+        .map_or(Reply::Nil, of))
 }
 
 /// The help of `container`: a line that says how to call it, then two per subcommand, as in Redis HELP last.

@@ -5,11 +5,18 @@
 //! or a [`Draft`](crate::model::Draft).
 //!
 //! Routing, COMMAND, COMMAND DOCS, GETKEYS, metrics labels, COMMANDS.md and the fuzzers derive from the tables.
+//!
+//! Imports point one way. A command that needs the table of all commands asks its host.
+//!
+//! ```text
+//! acl, describe, docs, markdown, script_host ─▶ table ─▶ families ─▶ elements, help ─▶ core
+//! ```
 
 pub mod absent;
 pub mod acl;
 pub mod bitmap;
 pub mod core;
+pub mod describe;
 pub mod docs;
 pub mod dump;
 pub mod dynamo;
@@ -23,6 +30,7 @@ pub mod hyperloglog;
 pub mod list;
 pub mod markdown;
 pub mod node;
+mod patch;
 pub mod script_host;
 pub mod scripting;
 pub mod set;
@@ -37,7 +45,8 @@ pub use self::core::errors::{Answer, CommandError};
 pub use self::core::session::Session;
 pub use self::core::spec::Spec;
 pub use self::table::{
-    FAMILIES, all, by_full_name, everything, find, find_sub, inner_at, lookup, place, resolve,
+    FAMILIES, Prefixed, all, by_full_name, everything, find, find_sub, inner_at, lookup, place,
+    resolve,
 };
 
 #[cfg(test)]

@@ -12,13 +12,13 @@ use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, User
 use redynamo::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use redynamo::commands::core::host::{Host, Pause};
+use redynamo::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use redynamo::commands::core::session::{Session, Subscription};
 use redynamo::commands::core::spec::Handler;
 use redynamo::commands::dynamo::operate::OperatorRequest;
 use redynamo::commands::node::connection::WRONG_PASSWORD;
 use redynamo::commands::node::pubsub::News;
-use redynamo::commands::{Answer, Call, CommandError, resolve};
+use redynamo::commands::{Answer, Call, CommandError, Spec, acl, by_full_name, describe, resolve};
 use redynamo::resp::{Reply, encode};
 
 /// The arguments of a command, parted at spaces.
@@ -65,8 +65,25 @@ impl Host for FakeHost {
     fn databases(&self) -> u32 {
         16
     }
-    fn users(&self) -> &Users {
-        &self.users
+    fn find_command(&self, full_name: &[u8]) -> Option<&'static Spec> {
+        by_full_name(full_name)
+    }
+    fn describe_commands(&self, query: CommandQuery, call: &Call) -> Answer {
+        describe::run(query, call)
+    }
+    fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer {
+        acl::run(command, call, session, &self.users, &self.denials, self)
+    }
+    fn has_user(&self, name: &[u8]) -> bool {
+        self.users.get(name).is_some()
+    }
+    fn has_no_password(&self, name: &[u8]) -> bool {
+        self.users
+            .get(name)
+            .is_some_and(|(user, _)| user.has_no_password())
+    }
+    fn needs_no_login(&self) -> bool {
+        self.users.is_open()
     }
     fn may_change_users(&self) -> Result<(), String> {
         Ok(())
@@ -76,9 +93,6 @@ impl Host for FakeHost {
     }
     fn save_users(&self) -> Result<(), String> {
         Err(NO_FILE.into())
-    }
-    fn denials(&self) -> &DenialLog {
-        &self.denials
     }
     fn authenticate(
         &self,

@@ -15,7 +15,7 @@ use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
 use crate::commands::transactions::aborted;
-use crate::commands::{Answer, Call, CommandError, Session, Spec, find, resolve};
+use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
 use crate::node::Node;
 use crate::replication::multi_key::scan::ScanScope;
 use crate::replication::trace::{Trace, shown};
@@ -139,8 +139,8 @@ impl Server {
                 }
                 Err(error) => done(error.into_reply()),
             },
-            Handler::Prefix(run) => match run(&call) {
-                Ok((quorum, at)) => self.start_prefixed(node, session, args, quorum, at, wrote),
+            Handler::Prefix(options) => match Prefixed::parse(&call, options) {
+                Ok(prefixed) => self.start_prefixed(node, session, prefixed, wrote),
                 Err(error) => done(error.into_reply()),
             },
             Handler::Script(run) => match run(&call) {
@@ -191,39 +191,29 @@ impl Server {
         }))
     }
 
-    /// The command behind a prefix that gave a quorum.
+    /// Starts the command behind a prefix, with the quorum of that prefix.
     fn start_prefixed(
         self: &Arc<Self>,
         node: &Arc<Node>,
         session: &mut Session,
-        args: Arguments,
-        quorum: Quorum,
-        at: usize,
+        prefixed: Prefixed,
         wrote: Wrote,
     ) -> Started {
-        let inner: Arguments = args.iter().skip(at).cloned().collect();
-        match resolve(&inner) {
-            Ok(spec) if matches!(spec.run, Handler::Prefix(_)) => {
-                done(Reply::error("ERR a prefix may not follow a prefix"))
-            }
-            Ok(spec) => {
-                let quorum = quorum.or(session.quorum);
-                if !quorum.trace {
-                    return self.start_admitted(node, session, spec, inner, quorum, wrote);
-                }
-                let (trace, coordinator) = (Trace::here(), node.coordinator.clone());
-                let (started, ()) = trace.around(|| {
-                    (
-                        self.start_admitted(node, session, spec, inner, quorum, wrote),
-                        (),
-                    )
-                });
-                Started::Later(Box::pin(async move {
-                    explain(&coordinator, &trace, started).await
-                }))
-            }
-            Err(error) => done(error.into_reply()),
+        let spec = prefixed.inner.spec;
+        let args: Arguments = prefixed.inner.args.iter().cloned().collect();
+        let quorum = prefixed.quorum.or(session.quorum);
+        if !quorum.trace {
+            return self.start_admitted(node, session, spec, args, quorum, wrote);
         }
+        let trace = Trace::here();
+        let coordinator = node.coordinator.clone();
+        let (started, ()) = trace.around(|| {
+            let started = self.start_admitted(node, session, spec, args, quorum, wrote);
+            (started, ())
+        });
+        Started::Later(Box::pin(async move {
+            explain(&coordinator, &trace, started).await
+        }))
     }
 }
 

@@ -9,16 +9,15 @@ use super::clients::Client;
 use super::observe::facts;
 use super::observe::system;
 use super::{Server, file_limit, users};
-use crate::commands::acl::{DenialLog, Users};
 use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use crate::commands::core::session::Subscription;
 use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::events::Classes;
 use crate::commands::node::pubsub::News;
-use crate::commands::{Call, CommandError, Session};
+use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
 use crate::config::{Config, Fsync};
 use crate::env::blocking;
 use crate::node::Node;
@@ -48,8 +47,30 @@ impl Host for Server {
         self.node().options().databases.into()
     }
 
-    fn users(&self) -> &Users {
-        &self.users
+    fn find_command(&self, full_name: &[u8]) -> Option<&'static Spec> {
+        by_full_name(full_name)
+    }
+
+    fn describe_commands(&self, query: CommandQuery, call: &Call) -> Answer {
+        describe::run(query, call)
+    }
+
+    fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer {
+        acl::run(command, call, session, &self.users, &self.denials, self)
+    }
+
+    fn has_user(&self, name: &[u8]) -> bool {
+        self.users.get(name).is_some()
+    }
+
+    fn has_no_password(&self, name: &[u8]) -> bool {
+        self.users
+            .get(name)
+            .is_some_and(|(user, _)| user.has_no_password())
+    }
+
+    fn needs_no_login(&self) -> bool {
+        self.users.is_open()
     }
 
     fn may_change_users(&self) -> Result<(), String> {
@@ -62,10 +83,6 @@ impl Host for Server {
 
     fn save_users(&self) -> Result<(), String> {
         self.save_acl_file()
-    }
-
-    fn denials(&self) -> &DenialLog {
-        &self.denials
     }
 
     fn authenticate(

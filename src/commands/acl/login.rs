@@ -7,20 +7,9 @@ use bytes::Bytes;
 use super::user::User;
 use super::users::Users;
 use crate::base::id::Db;
-use crate::commands::core::credential::Credential;
+use crate::commands::core::credential::{Credential, Login, Rights};
 use crate::commands::core::denial::{CallSite, Denial};
 use crate::commands::{Call, Session};
-
-/// What a session remembers of its user.
-#[derive(Debug, Clone, Default)]
-pub struct Login {
-    /// The user, unless it may do everything.
-    restricted: Option<Arc<User>>,
-    /// See [`super::UserRecord::removals`].
-    pub removals: u64,
-    /// The [`Users::generation`] at which the user was looked up.
-    generation: u64,
-}
 
 impl Session {
     /// Becomes a user, if the credential is good for it; else nothing changes.
@@ -40,7 +29,7 @@ impl Session {
         self.authenticated = true;
         self.user = Bytes::copy_from_slice(name);
         self.login = Login {
-            restricted: Some(user).filter(|user| !user.may_do_everything()),
+            restricted: restrictions(user),
             removals,
             generation,
         };
@@ -63,11 +52,11 @@ impl Session {
                 Arc::new(User::new(false))
             }
         };
-        self.login.restricted = Some(user).filter(|user| !user.may_do_everything());
+        self.login.restricted = restrictions(user);
     }
 
     /// Its user, unless that may do everything.
-    pub fn restricted(&self) -> Option<&User> {
+    pub fn restricted(&self) -> Option<&dyn Rights> {
         self.login.restricted.as_deref()
     }
 
@@ -118,5 +107,23 @@ impl Session {
         session.login.removals = removals;
         session.catch_up(users);
         Some((session, command))
+    }
+}
+
+fn restrictions(user: Arc<User>) -> Option<Arc<dyn Rights>> {
+    if user.may_do_everything() {
+        None
+    } else {
+        Some(user)
+    }
+}
+
+impl Rights for User {
+    fn check(&self, call: &Call, db: Db) -> Result<(), Denial> {
+        User::check(self, call, db)
+    }
+
+    fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool {
+        User::has_channel(self, name, is_pattern)
     }
 }

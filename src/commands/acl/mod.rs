@@ -6,7 +6,7 @@
 //!                         a command's declaration ─▶ Needs ─▶ Denial ─▶ DenialLog
 //! ```
 //!
-//! This file has the subcommands.
+//! This file runs the subcommands that `node::acl` declares.
 
 mod categories;
 mod denial_log;
@@ -23,117 +23,43 @@ use bytes::Bytes;
 
 pub use self::categories::{CATEGORIES, categories};
 pub use self::denial_log::DenialLog;
-pub use self::login::Login;
 pub use self::needs::{access_words, access_words_of_call};
 pub use self::record::UserRecord;
 pub use self::rule::{BadRule, RuleError, is_word};
 pub use self::user::User;
 pub use self::users::{Declared, Users};
 use super::core::call::Call;
-pub use super::core::credential::{Credential, PasswordHash};
+pub use super::core::credential::{Credential, Login, PasswordHash};
 use super::core::errors::{Answer, CommandError, miscounted, misused};
-use super::core::host::Host;
+use super::core::host::{AclCommand, Host};
 use super::core::session::{DEFAULT_USER, Session};
-use super::core::spec::{Flags, Group, Handler, Spec};
-use super::help;
+use super::core::spec::Spec;
 use super::{everything, lookup};
 pub use crate::commands::core::denial::{CallSite, Denial, DenialReason};
 use crate::resp::Reply;
 
-/// The subcommands.
-pub static TABLE: &[Spec] = &[
-    sub("CAT", "[category]", cat).arity(-2).doc(
-        "Lists categories, or the commands of one.",
-        "6.0.0",
-        "O(1) since the categories and commands are a fixed set.",
-    ),
-    sub("DELUSER", "username [username ...]", del_user)
-        .arity(-3)
-        .flags(Flags::ADMIN)
-        .doc(
-            "Removes users on all nodes, and ends their connections.",
-            "6.0.0",
-            "O(1) amortized time considering the typical user.",
-        )
-        .tips(ALL_NODES),
-    sub("DRYRUN", "username command [arg [arg ...]]", dry_run)
-        .arity(-4)
-        .flags(Flags::ADMIN)
-        .doc("Says whether a user may run a command.", "7.0.0", "O(1)."),
-    sub("GENPASS", "[bits]", gen_pass).arity(-2).doc(
-        "Makes a password that nobody can guess.",
-        "6.0.0",
-        "O(1)",
-    ),
-    sub("GETUSER", "username", get_user)
-        .arity(3)
-        .flags(Flags::ADMIN)
-        .doc(
-            "Describes a user.",
-            "6.0.0",
-            "O(N). Where N is the number of password, command and pattern rules that the user has.",
-        ),
-    help::spec("ACL", Group::Server, "6.0.0"),
-    sub("LIST", "", list)
-        .flags(Flags::ADMIN)
-        .doc("Describes all users.", "6.0.0", PER_USER),
-    new("LOAD", "", Handler::Session(load))
-        .flags(Flags::ADMIN)
-        .doc(
-            "Replaces the users of all nodes by those in this node's ACL file.",
-            "6.0.0",
-            PER_USER,
-        ),
-    sub("LOG", "[count | RESET]", log)
-        .arity(-2)
-        .flags(Flags::ADMIN)
-        .doc(
-            "Returns what this node has refused users lately.",
-            "6.0.0",
-            "O(N) with N being the number of entries shown.",
-        ),
-    sub("SAVE", "", save)
-        .flags(Flags::ADMIN)
-        .doc(
-            "Writes all users to this node's ACL file.",
-            "6.0.0",
-            PER_USER,
-        )
-        .tips(ALL_NODES),
-    sub("SETUSER", "username [rule [rule ...]]", set_user)
-        .arity(-3)
-        .flags(Flags::ADMIN)
-        .doc(
-            "Makes or changes a user, on all nodes.",
-            "6.0.0",
-            "O(N). Where N is the number of rules provided.",
-        )
-        .tips(ALL_NODES),
-    sub("USERS", "", users)
-        .flags(Flags::ADMIN)
-        .doc("Lists the names of users.", "6.0.0", PER_USER),
-    sub("WHOAMI", "", who_am_i).doc("Returns the connection's user.", "6.0.0", "O(1)"),
-];
-
-const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
-const PER_USER: &str = "O(N). Where N is the number of configured users.";
-
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
-    new(name, syntax, Handler::Node(run))
+/// Implements [`Host::acl`] over a node's users and its log of denials.
+pub fn run(
+    command: AclCommand,
+    call: &Call,
+    session: &Session,
+    users: &Users,
+    denials: &DenialLog,
+    host: &dyn Host,
+) -> Answer {
+    match command {
+        AclCommand::Cat => cat(call),
+        AclCommand::DelUser => del_user(call, users),
+        AclCommand::DryRun => dry_run(call, session, users),
+        AclCommand::GetUser => get_user(call, users),
+        AclCommand::List => list(users),
+        AclCommand::Log => log(call, denials, host),
+        AclCommand::SetUser => set_user(call, users, host),
+        AclCommand::Users => names(users),
+    }
 }
 
-const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
-    Spec::new(name, syntax, Group::Server, run)
-        .of("ACL")
-        .arity(2)
-        .flags(Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE))
-}
-
-fn cat(call: &Call, _: &Session, _: &dyn Host) -> Answer {
+fn cat(call: &Call) -> Answer {
     let names = |names: Vec<String>| Ok(Reply::array(names.into_iter().map(Reply::bulk)));
     match call.args {
         [_, _] => Ok(Reply::array(CATEGORIES.map(Reply::bulk_static))),
@@ -159,36 +85,28 @@ fn cat(call: &Call, _: &Session, _: &dyn Host) -> Answer {
     }
 }
 
-fn who_am_i(_: &Call, session: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::Bulk(session.user.clone()))
-}
-
-fn users(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn names(users: &Users) -> Answer {
     Ok(Reply::array(
-        host.users()
-            .all()
-            .into_iter()
-            .map(|(name, _)| Reply::Bulk(name)),
+        users.all().into_iter().map(|(name, _)| Reply::Bulk(name)),
     ))
 }
 
-fn list(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn list(users: &Users) -> Answer {
     Ok(Reply::array(
-        host.users()
+        users
             .all()
             .iter()
             .map(|(name, user)| Reply::bulk(user.line(name))),
     ))
 }
 
-fn get_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    Ok(host
-        .users()
+fn get_user(call: &Call, users: &Users) -> Answer {
+    Ok(users
         .get(call.arg(2))
         .map_or(Reply::Nil, |(user, _)| user.describe()))
 }
 
-fn set_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
     if !is_word(call.arg(2)) {
         return Err("ERR Usernames can't contain spaces or null characters".into());
     }
@@ -197,7 +115,7 @@ fn set_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         .config_get(&["acl-pubsub-default".into()])
         .iter()
         .any(|(_, value)| value == "allchannels");
-    let changed = host.users().update(call.arg(2), |user| {
+    let changed = users.update(call.arg(2), |user| {
         user.cloned()
             .unwrap_or_else(|| User::new(all_channels))
             .with(call.cursor(3).rest(), all_channels)
@@ -216,25 +134,21 @@ fn set_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     }
 }
 
-fn del_user(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn del_user(call: &Call, users: &Users) -> Answer {
     let names = call.cursor(2).rest();
     if names.iter().any(|name| name == DEFAULT_USER) {
         return Err("ERR The 'default' user cannot be removed".into());
     }
     Ok(Reply::Int(
-        names
-            .iter()
-            .map(|name| i64::from(host.users().remove(name)))
-            .sum(),
+        names.iter().map(|name| i64::from(users.remove(name))).sum(),
     ))
 }
 
-fn dry_run(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+fn dry_run(call: &Call, session: &Session, users: &Users) -> Answer {
     let refuse = |what: &str, name: &Bytes| -> CommandError {
         format!("ERR {what} '{}' not found", String::from_utf8_lossy(name)).into()
     };
-    let (user, _) = host
-        .users()
+    let (user, _) = users
         .get(call.arg(2))
         .ok_or_else(|| refuse("User", call.arg(2)))?;
     let args = call.cursor(3).rest();
@@ -253,57 +167,17 @@ fn dry_run(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     }
 }
 
-/// Hexadecimal digits for as many bits as are asked for, rounded up to whole digits.
-fn gen_pass(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    const MAX_BITS: usize = 4096;
-    let bits = match call.args {
-        [_, _] => 256,
-        [_, _, _] => call.int(2)?,
-        _ => return Err(misused(call)),
-    };
-    let bits = usize::try_from(bits).ok().filter(|bits| (1..=MAX_BITS).contains(bits)).ok_or(
-        "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
-    )?;
-    let mut random = [0; MAX_BITS / 8];
-    host.random(&mut random);
-    let digits: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Reply::bulk(digits[..bits.div_ceil(4)].to_owned()))
-}
-
-fn log(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn log(call: &Call, denials: &DenialLog, host: &dyn Host) -> Answer {
     let count = match call.args {
         [_, _] => 10,
         [_, _, option] if option.eq_ignore_ascii_case(b"reset") => {
-            host.denials().clear();
+            denials.clear();
             return Ok(Reply::ok());
         }
         [_, _, _] => usize::try_from(call.int(2)?).unwrap_or(0),
         _ => return Err(misused(call)),
     };
-    Ok(host.denials().latest(count, host.now_ms()))
-}
-
-/// As in Redis 7.2, this node's connections of all users but `default` end.
-fn load(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    host.load_users()?;
-    let others = host
-        .clients()
-        .into_iter()
-        .map(|client| client.session)
-        .filter(|other| other.id != session.id);
-    host.kill(
-        &others
-            .filter(|other| other.user != DEFAULT_USER)
-            .map(|other| other.id)
-            .collect::<Vec<_>>(),
-    );
-    session.closing |= session.user != DEFAULT_USER;
-    Ok(Reply::ok())
-}
-
-fn save(_: &Call, _: &Session, host: &dyn Host) -> Answer {
-    host.save_users()?;
-    Ok(Reply::ok())
+    Ok(denials.latest(count, host.now_ms()))
 }
 
 /// The error of `ACL LOAD` and `ACL SAVE` without an `aclfile`.

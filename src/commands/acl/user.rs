@@ -7,9 +7,9 @@ use super::needs::Needs;
 use super::rule::{BadRule, MAX_RULES, RuleError, rules_of};
 use super::selector::{Selector, narrower};
 use crate::base::id::Db;
-use crate::commands::Call;
 use crate::commands::core::credential::PasswordHash;
 use crate::commands::core::denial::{Denial, DenialReason};
+use crate::commands::{Call, Prefixed};
 use crate::resp::{Reply, inline};
 
 /// See the module.
@@ -157,8 +157,7 @@ impl User {
             return Ok(());
         }
         self.check_one(call, db)?;
-        call.behind_prefix()
-            .map_or(Ok(()), |inner| self.check_one(&inner, db))
+        Prefixed::of(call).map_or(Ok(()), |prefixed| self.check_one(&prefixed.inner, db))
     }
 
     fn check_one(&self, call: &Call, db: Db) -> Result<(), Denial> {

@@ -1,8 +1,13 @@
-//! What a client logs in with.
+//! What a client logs in with, and the rights that its session has afterwards.
 
 use std::fmt;
+use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
+
+use super::call::Call;
+use super::denial::Denial;
+use crate::base::id::Db;
 
 /// What a client shows to be a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,4 +49,24 @@ impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("***")
     }
+}
+
+/// What a session remembers of its user.
+#[derive(Debug, Clone, Default)]
+pub struct Login {
+    /// The user, unless it may do everything.
+    pub(in crate::commands) restricted: Option<Arc<dyn Rights>>,
+    /// How often a user of this name had been removed before the login.
+    pub removals: u64,
+    /// The generation of the users at which the user was looked up.
+    pub(in crate::commands) generation: u64,
+}
+
+/// The rights of a user that may not do everything.
+pub trait Rights: fmt::Debug + Send + Sync {
+    /// Whether the user may make a call in a database.
+    fn check(&self, call: &Call, db: Db) -> Result<(), Denial>;
+
+    /// Whether the user may be subscribed to a channel, or to a pattern.
+    fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool;
 }

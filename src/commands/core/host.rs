@@ -3,13 +3,12 @@
 use bytes::Bytes;
 
 use super::call::Call;
-use super::errors::CommandError;
+use super::errors::{Answer, CommandError};
 use super::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
 use super::operator::OperatorRequest;
 use super::requests::News;
 use super::session::{Session, Subscription};
 use super::spec::{Flags, Group, Spec};
-use crate::commands::acl::{DenialLog, Users};
 use crate::resp::Reply;
 
 /// The node that a command runs on, as far as commands may know and change it.
@@ -28,8 +27,23 @@ pub trait Host: Send + Sync {
     /// How many databases there are.
     fn databases(&self) -> u32;
 
-    /// The users. The node stores what a command changes of them, and tells the other nodes, before the reply leaves.
-    fn users(&self) -> &Users;
+    /// The command or subcommand of a name such as `get` or `client|list`.
+    fn find_command(&self, full_name: &[u8]) -> Option<&'static Spec>;
+
+    /// Answers `COMMAND` or one of its subcommands.
+    fn describe_commands(&self, query: CommandQuery, call: &Call) -> Answer;
+
+    /// Runs a subcommand of `ACL`. The node stores and sends changed users before it replies.
+    fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer;
+
+    /// Whether a user exists.
+    fn has_user(&self, name: &[u8]) -> bool;
+
+    /// Whether a user exists and has `nopass`.
+    fn has_no_password(&self, name: &[u8]) -> bool;
+
+    /// Whether a new connection is the user `default` without a login.
+    fn needs_no_login(&self) -> bool;
 
     /// Whether all nodes could keep to a change of users.
     fn may_change_users(&self) -> Result<(), String>;
@@ -39,9 +53,6 @@ pub trait Host: Send + Sync {
 
     /// Writes all users to the ACL file.
     fn save_users(&self) -> Result<(), String>;
-
-    /// What users were refused.
-    fn denials(&self) -> &DenialLog;
 
     /// Makes a session that of `user` if `password` is one of that user's. `call` is the command that asks.
     fn authenticate(
@@ -174,4 +185,44 @@ impl Pause {
             PauseScope::All => true,
         }
     }
+}
+
+/// A subcommand of `ACL` that the host runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AclCommand {
+    /// `ACL CAT`
+    Cat,
+    /// `ACL DELUSER`
+    DelUser,
+    /// `ACL DRYRUN`
+    DryRun,
+    /// `ACL GETUSER`
+    GetUser,
+    /// `ACL LIST`
+    List,
+    /// `ACL LOG`
+    Log,
+    /// `ACL SETUSER`
+    SetUser,
+    /// `ACL USERS`
+    Users,
+}
+
+/// A form of `COMMAND`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommandQuery {
+    /// `COMMAND`
+    All,
+    /// `COMMAND COUNT`
+    Count,
+    /// `COMMAND DOCS`
+    Docs,
+    /// `COMMAND GETKEYS`
+    GetKeys,
+    /// `COMMAND GETKEYSANDFLAGS`
+    GetKeysAndFlags,
+    /// `COMMAND INFO`
+    Info,
+    /// `COMMAND LIST`
+    List,
 }

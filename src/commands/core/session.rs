@@ -6,11 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::credential::Credential;
+use super::credential::{Credential, Login};
 use super::errors::{CommandError, NO_AUTH};
 use super::spec::{Flags, Group, Spec};
 use crate::base::id::Db;
-use crate::commands::acl::Login;
 use crate::rdb::write::RdbVersion;
 pub use crate::resp::Protocol;
 

@@ -146,6 +146,9 @@ impl Group {
     }
 }
 
+/// Parses the options of a prefix. `Prefixed` calls it, and looks up the command behind them.
+pub type PrefixOptions = fn(&Call) -> Result<(Quorum, usize), CommandError>;
+
 /// How a command runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Handler {
@@ -160,7 +163,7 @@ pub enum Handler {
     /// On many partitions or nodes: it only says what is asked of them.
     Cluster(fn(&Call, &Session) -> Result<ClusterCall, CommandError>),
     /// Not by itself: it says with which quorum the command that follows runs, and at which argument that begins.
-    Prefix(fn(&Call) -> Result<(Quorum, usize), CommandError>),
+    Prefix(PrefixOptions),
     /// Not by itself: it says which script is called, and on what.
     Script(fn(&Call) -> Result<ScriptCall, CommandError>),
     /// Only its subcommands run.

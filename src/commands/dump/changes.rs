@@ -10,6 +10,7 @@ use super::list_changes::list_changes;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::num::format_f64;
+use crate::commands::patch::{CommandSink, Patch};
 use crate::commands::stream::stream_changes;
 use crate::model::dirty::{Dirty, FormerRows};
 use crate::model::name::member_of;
@@ -23,13 +24,6 @@ pub struct Changes {
     commands: BytesMut,
     /// These follow the transaction, which a server that does not know them would discard.
     field_expiries: BytesMut,
-}
-
-/// Whether the difference between two states of a collection could be put into commands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum Patch {
-    Written,
-    Impossible,
 }
 
 impl Changes {
@@ -62,10 +56,6 @@ impl Changes {
         out.extend_from_slice(&self.commands);
         encode_command(&[b"EXEC"], out);
         out.extend_from_slice(&self.field_expiries);
-    }
-
-    pub(in crate::commands) fn command(&mut self, words: &[&[u8]]) {
-        encode_command(words, &mut self.commands);
     }
 
     fn patch(&mut self, view: &mut View, key: &[u8], dirty: &Dirty) -> Result<Patch, Fault> {
@@ -175,5 +165,11 @@ impl Changes {
                 &mut self.field_expiries,
             );
         }
+    }
+}
+
+impl CommandSink for Changes {
+    fn command(&mut self, words: &[&[u8]]) {
+        encode_command(words, &mut self.commands);
     }
 }

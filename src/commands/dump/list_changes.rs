@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 
-use super::changes::{Changes, Patch};
+use super::changes::Changes;
 use crate::base::kind::Kind;
+use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
 use crate::model::look::PAGE;
 use crate::model::{Fault, HeldKind, Look, RowKey, Span, View, Visible};

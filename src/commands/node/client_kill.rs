@@ -101,7 +101,7 @@ fn id(value: &[u8]) -> Result<u64, CommandError> {
 }
 
 fn user<'a>(name: &'a [u8], host: &dyn Host) -> Result<&'a [u8], CommandError> {
-    if host.users().get(name).is_some() {
+    if host.has_user(name) {
         return Ok(name);
     }
     Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)).into())

@@ -1,41 +1,43 @@
-//! `COMMAND`: what this server can be asked, for libraries and for people.
+//! The rows of `COMMAND`. They run through [`Host::describe_commands`].
 
-use bytes::Bytes;
-
-use crate::base::glob;
-use crate::commands::acl::categories;
 use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, SYNTAX};
-use crate::commands::core::host::Host;
+use crate::commands::core::errors::Answer;
+use crate::commands::core::host::{CommandQuery, Host};
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, Keys, Spec};
-use crate::commands::docs::{access_of_call, all_docs, all_entries, commands, entry, named_docs};
+use crate::commands::core::spec::{Flags, Group, Handler, Spec};
 use crate::commands::help;
-use crate::commands::{by_full_name, everything, lookup};
-use crate::resp::Reply;
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("COUNT", "", count).doc("Returns how many commands there are.", "2.8.13", "O(1)"),
-    sub("DOCS", "[command-name [command-name ...]]", docs)
-        .arity(-2)
-        .doc(
-            "Documents commands.",
-            "7.0.0",
-            "O(N) where N is the number of commands to look up",
-        )
-        .tips(&["nondeterministic_output_order"]),
-    sub("GETKEYS", "command [arg [arg ...]]", get_keys)
-        .arity(-3)
-        .doc(
-            "Returns the keys among the arguments of a command.",
-            "2.8.13",
-            "O(N) where N is the number of arguments to the command",
-        ),
+    sub("COUNT", "", |call, _, host| {
+        host.describe_commands(CommandQuery::Count, call)
+    })
+    .doc("Returns how many commands there are.", "2.8.13", "O(1)"),
+    sub(
+        "DOCS",
+        "[command-name [command-name ...]]",
+        |call, _, host| host.describe_commands(CommandQuery::Docs, call),
+    )
+    .arity(-2)
+    .doc(
+        "Documents commands.",
+        "7.0.0",
+        "O(N) where N is the number of commands to look up",
+    )
+    .tips(&["nondeterministic_output_order"]),
+    sub("GETKEYS", "command [arg [arg ...]]", |call, _, host| {
+        host.describe_commands(CommandQuery::GetKeys, call)
+    })
+    .arity(-3)
+    .doc(
+        "Returns the keys among the arguments of a command.",
+        "2.8.13",
+        "O(N) where N is the number of arguments to the command",
+    ),
     sub(
         "GETKEYSANDFLAGS",
         "command [arg [arg ...]]",
-        get_keys_and_flags,
+        |call, _, host| host.describe_commands(CommandQuery::GetKeysAndFlags, call),
     )
     .arity(-3)
     .doc(
@@ -44,18 +46,22 @@ pub static TABLE: &[Spec] = &[
         "O(N) where N is the number of arguments to the command",
     ),
     help::spec("COMMAND", Group::Server, "5.0.0").categories(CONNECTION),
-    sub("INFO", "[command-name [command-name ...]]", info)
-        .arity(-2)
-        .doc(
-            "Describes commands for libraries.",
-            "2.8.13",
-            "O(N) where N is the number of commands to look up",
-        )
-        .tips(&["nondeterministic_output_order"]),
+    sub(
+        "INFO",
+        "[command-name [command-name ...]]",
+        |call, _, host| host.describe_commands(CommandQuery::Info, call),
+    )
+    .arity(-2)
+    .doc(
+        "Describes commands for libraries.",
+        "2.8.13",
+        "O(N) where N is the number of commands to look up",
+    )
+    .tips(&["nondeterministic_output_order"]),
     sub(
         "LIST",
         "[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]",
-        list,
+        |call, _, host| host.describe_commands(CommandQuery::List, call),
     )
     .arity(-2)
     .doc(
@@ -81,89 +87,8 @@ const fn sub(
 }
 
 /// COMMAND itself.
-pub(super) fn all(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(all_entries())
-}
-
-fn count(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::Int(commands().len().try_into().unwrap_or(i64::MAX)))
-}
-
-fn info(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    match call.cursor(2).rest() {
-        [] => Ok(all_entries()),
-        names => Ok(Reply::array(
-            names
-                .iter()
-                .map(|name| by_full_name(name).map_or(Reply::Nil, entry)),
-        )),
-    }
-}
-
-fn docs(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    match call.cursor(2).rest() {
-        [] => Ok(all_docs()),
-        names => Ok(Reply::Map(
-            names
-                .iter()
-                .filter_map(|name| by_full_name(name))
-                .map(named_docs)
-                .collect(),
-        )),
-    }
-}
-
-fn list(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let fits: Box<dyn Fn(&Spec) -> bool> = match call.cursor(2).rest() {
-        [] => Box::new(|_| true),
-        [by, kind, arg] if by.eq_ignore_ascii_case(b"filterby") => match &kind.to_ascii_lowercase()
-            [..]
-        {
-            b"module" => Box::new(|_| false),
-            b"aclcat" => Box::new(|spec| {
-                categories(spec)
-                    .iter()
-                    .any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
-            }),
-            b"pattern" => Box::new(|spec| glob::matches_nocase(arg, spec.full_name().as_bytes())),
-            _ => return Err(SYNTAX.into()),
-        },
-        _ => return Err(SYNTAX.into()),
-    };
-    Ok(Reply::array(
-        everything()
-            .filter(|spec| fits(spec))
-            .map(|spec| Reply::bulk(spec.full_name())),
-    ))
-}
-
-fn get_keys(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let (_, keys) = keys(call)?;
-    Ok(Reply::array(keys.into_iter().map(Reply::Bulk)))
-}
-
-fn get_keys_and_flags(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    let ((spec, keys), args) = (keys(call)?, call.cursor(2).rest());
-    let described = |(at, key)| Reply::array([Reply::Bulk(key), access_of_call(spec, args, at)]);
-    let pairs = keys.into_iter().enumerate().map(described);
-    Ok(Reply::array(pairs))
-}
-
-/// The command that stands among the arguments, and its keys.
-fn keys(call: &Call) -> Result<(&'static Spec, Vec<Bytes>), crate::commands::CommandError> {
-    let args = call.cursor(2).rest();
-    let spec = lookup(args).map_err(|_| "ERR Invalid command specified")?;
-    if matches!(spec.keys, Keys::None) {
-        return Err("ERR The command has no key arguments".into());
-    }
-    if !spec.allows(args.len()) {
-        return Err("ERR Invalid number of arguments specified for command".into());
-    }
-    let keys: Vec<Bytes> = Call { spec, args }.keys().cloned().collect();
-    match keys.is_empty() && !spec.flags.has(Flags::NO_MANDATORY_KEYS) {
-        true => Err("ERR Invalid arguments specified for command".into()),
-        false => Ok((spec, keys)),
-    }
+pub(super) fn all(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    host.describe_commands(CommandQuery::All, call)
 }
 
 #[cfg(test)]
@@ -189,7 +114,9 @@ mod tests {
         assert!(
             bench
                 .run("COMMAND DOCS")
-                .starts_with(&format!("*{}\r\n", count * 2))
+                .starts_with(&format!("*{}\r\n", |call, _, host| host
+                    .describe_commands(CommandQuery::Count, call)
+                    * 2))
         );
         assert!(bench.run("COMMAND LIST").contains("\r\nclient|kill\r\n"));
     }

@@ -105,14 +105,7 @@ const NAME_REFUSED: &str =
 
 fn auth(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     match call.args {
-        [_, _]
-            if host
-                .users()
-                .get(DEFAULT_USER.as_bytes())
-                .is_some_and(|(user, _)| user.has_no_password()) =>
-        {
-            Err(NO_PASSWORD_SET.into())
-        }
+        [_, _] if host.has_no_password(DEFAULT_USER.as_bytes()) => Err(NO_PASSWORD_SET.into()),
         [_, password] => host.authenticate(call, session, DEFAULT_USER.as_bytes(), password),
         [_, user, password] => host.authenticate(call, session, user, password),
         _ => Err(SYNTAX.into()),
@@ -236,7 +229,7 @@ fn reset(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
         host.monitor(session.id, false);
         replies.extend(host.messages(session.id));
     }
-    session.reset(host.users().is_open());
+    session.reset(host.needs_no_login());
     replies.push(Reply::status("RESET"));
     Ok(Reply::Several(replies))
 }

@@ -3,7 +3,6 @@
 //! Events are `command`, `fast-command` and `commit` (waiting until writes are on their way to the disk). Redis has more:
 //! there everything waits for one thread.
 
-use crate::commands::by_full_name;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{Histogram, LatencyEvent};
@@ -192,7 +191,7 @@ fn histogram(call: &Call, _: &Session, host: &dyn Host) -> Answer {
         asked.is_empty()
             || asked
                 .iter()
-                .filter_map(|name| by_full_name(name))
+                .filter_map(|name| host.find_command(name))
                 .any(|spec| {
                     let name = spec.full_name();
                     histogram.command == name || histogram.command.starts_with(&format!("{name}|"))

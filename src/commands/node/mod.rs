@@ -1,5 +1,6 @@
 //! Commands about connections, this node and the cluster, as opposed to the data families.
 
+pub mod acl;
 pub mod client;
 pub mod client_kill;
 pub mod client_list;

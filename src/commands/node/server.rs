@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 
+use super::acl;
 use super::info::{self, OWN_VERSION, REDIS_VERSION};
 use super::{command, config, debug, follow, latency, memory, slowlog};
-use crate::commands::acl;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::host::Host;

@@ -6,7 +6,7 @@ use crate::base::id::Db;
 use crate::commands::acl::Denial;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::{Flags, Spec};
-use crate::commands::{Call, Session, lookup, resolve};
+use crate::commands::{Call, Prefixed, Session, lookup, resolve};
 use crate::lua::Permissions;
 use crate::resp::Reply;
 
@@ -34,7 +34,7 @@ impl Caller<'_> {
 /// Redis' own error for why it may not.
 pub fn verify(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
     let spec = verify_one(args, read_only)?;
-    if let Some(inner) = (Call { spec, args }).behind_prefix() {
+    if let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) {
         verify_one(inner.args, read_only)?;
     }
     Ok(spec)

@@ -7,7 +7,7 @@ use super::group::{LOG, SideRow};
 use super::id::Id;
 use super::opened::{Opened, field_texts};
 use crate::base::kind::Tag;
-use crate::commands::dump::changes::{Changes, Patch};
+use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
 use crate::model::{Element, Fault, Look, RowKey, View, Visible};
 
@@ -15,14 +15,14 @@ struct Patcher<'a, 'v> {
     view: &'a mut View<'v>,
     key: &'a [u8],
     stream: Opened<'a>,
-    out: &'a mut Changes,
+    out: &'a mut dyn CommandSink,
 }
 
 pub(in crate::commands) fn stream_changes(
     view: &mut View,
     key: &[u8],
     former: &FormerRows,
-    out: &mut Changes,
+    out: &mut dyn CommandSink,
 ) -> Result<Patch, Fault> {
     let Some(stream) = Opened::read(view, key)? else {
         return Ok(Patch::Impossible);

@@ -7,7 +7,7 @@ mod prefix;
 use bytes::Bytes;
 
 pub use self::index::place;
-pub use self::prefix::inner_at;
+pub use self::prefix::{Prefixed, inner_at};
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
 use super::core::spec::Spec;
 use super::{

@@ -6,7 +6,7 @@ use super::resolve;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::CommandError;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Handler, Keys, Spec};
+use crate::commands::core::spec::{Flags, Handler, Keys, PrefixOptions, Spec};
 use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
 
 pub(super) const WITH: Spec = sub(
@@ -36,44 +36,42 @@ pub(super) const TRACE: Spec = sub(
 .flags(Flags::MOVABLEKEYS)
 .keys(Keys::Found(keys_of_inner));
 
-impl<'a> Call<'a> {
-    /// The call that this one runs, if it is a prefix such as `DYNAMO.WITH`.
-    pub fn behind_prefix(&self) -> Option<Call<'a>> {
-        let Handler::Prefix(run) = self.spec.run else {
-            return None;
-        };
-        let args = self.args.get(run(self).ok()?.1..)?;
-        Some(Call {
-            spec: resolve(args).ok()?,
-            args,
+/// A call with a prefix, taken apart.
+#[derive(Debug, Clone, Copy)]
+pub struct Prefixed<'a> {
+    /// What the prefix asks for.
+    pub quorum: Quorum,
+    /// The command behind the prefix, which is never another prefix.
+    pub inner: Call<'a>,
+}
+
+impl<'a> Prefixed<'a> {
+    /// Parses a call whose handler is `Handler::Prefix(options)`.
+    pub fn parse(call: &Call<'a>, options: PrefixOptions) -> Result<Prefixed<'a>, CommandError> {
+        let (quorum, at) = options(call)?;
+        let args = call.args.get(at..).unwrap_or_default();
+        let spec = resolve(args)?;
+        if matches!(spec.run, Handler::Prefix(_)) {
+            return Err("ERR DYNAMO WITH and DYNAMO TRACE cannot be nested".into());
+        }
+        Ok(Prefixed {
+            quorum,
+            inner: Call { spec, args },
         })
     }
-}
 
-/// The quorum of one command, and at which argument that command begins.
-fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
-    let (quorum, at) = split(call)?;
-    let inner = resolve(call.args.get(at..).unwrap_or_default())?;
-    if matches!(inner.run, Handler::Prefix(_)) {
-        return Err("ERR DYNAMO WITH and DYNAMO TRACE cannot be nested".into());
+    /// Parses any call; none unless it is a valid prefix before a valid command.
+    #[inline]
+    pub fn of(call: &Call<'a>) -> Option<Prefixed<'a>> {
+        let Handler::Prefix(options) = call.spec.run else {
+            return None;
+        };
+        Prefixed::parse(call, options).ok()
     }
-    Ok((quorum, at))
 }
 
-/// The same for a command that is to be explained.
-fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
-    let (quorum, at) = with(call)?;
-    Ok((
-        Quorum {
-            trace: true,
-            ..quorum
-        },
-        at,
-    ))
-}
-
-/// The same, whatever the command is.
-fn split(call: &Call) -> Result<(Quorum, usize), CommandError> {
+/// The options of `DYNAMO.WITH`, and the position of the command behind them.
+fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
     let mut rest = call.cursor(first(call));
     let quorum = take_quorum(&mut rest)?;
     if rest.rest().is_empty() {
@@ -82,11 +80,18 @@ fn split(call: &Call) -> Result<(Quorum, usize), CommandError> {
     Ok((quorum, call.args.len() - rest.rest().len()))
 }
 
-/// At which argument of a prefix the command behind it begins; none if it is no prefix, or a wrong one.
+fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
+    let (mut quorum, at) = with(call)?;
+    quorum.trace = true;
+    Ok((quorum, at))
+}
+
+/// The position of the command behind a prefix, whether or not that command exists.
 pub fn inner_at(call: &Call) -> Option<usize> {
-    matches!(call.spec.run, Handler::Prefix(_))
-        .then(|| split(call).ok())?
-        .map(|(_, at)| at)
+    let Handler::Prefix(options) = call.spec.run else {
+        return None;
+    };
+    options(call).ok().map(|(_, at)| at)
 }
 
 /// The keys of the command that a prefix runs.
@@ -94,17 +99,12 @@ fn keys_of_inner(args: &[Bytes]) -> Vec<usize> {
     let Ok(spec) = resolve(args) else {
         return Vec::new();
     };
-    let Ok((_, at)) = with(&Call { spec, args }) else {
+    let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) else {
         return Vec::new();
     };
-    let inner = args.get(at..).unwrap_or_default();
-    let positions = resolve(inner)
-        .map(|spec| spec.keys.positions(inner))
-        .unwrap_or_default();
-    positions
-        .into_iter()
-        .map(|position| position + at)
-        .collect()
+    let skipped = args.len() - inner.args.len();
+    let positions = inner.spec.keys.positions(inner.args);
+    positions.into_iter().map(|at| at + skipped).collect()
 }
 
 #[cfg(test)]

@@ -9,9 +9,8 @@ use tokio::time::sleep;
 
 use super::{Connection, End, Running};
 use crate::commands::acl::CallSite;
-use crate::commands::core::spec::Handler;
 use crate::commands::core::waiting::BlockTimeout;
-use crate::commands::{Call, Session, Spec, resolve};
+use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::replication::access::Access;
 use crate::replication::blocking::waiting;
 use crate::replication::{Finished, Task};
@@ -51,25 +50,21 @@ impl Connection {
         spec: Option<&'static Spec>,
         args: &Arguments,
     ) -> Option<Waiting> {
-        let spec =
-            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Handler::Prefix(_)))?;
-        let (inner, args, quorum) = match spec.run {
-            Handler::Prefix(run) => {
-                let (quorum, at) = run(&Call { spec, args }).ok()?;
-                let args: Arguments = args.iter().skip(at).cloned().collect();
-                (resolve(&args).ok()?, args, quorum.or(self.session.quorum))
-            }
-            _ => (spec, args.clone(), self.session.quorum),
+        let spec = spec?;
+        let call = Call { spec, args };
+        let (inner, quorum) = match Prefixed::of(&call) {
+            Some(prefixed) => (prefixed.inner, prefixed.quorum.or(self.session.quorum)),
+            None => (call, self.session.quorum),
         };
-        let waits = inner.waits.filter(|_| inner.allows(args.len()))?;
-        let timeout = (waits.timeout)(&Call {
-            spec: inner,
-            args: &args,
-        })
-        .ok()??;
+        let waits = inner
+            .spec
+            .waits
+            .filter(|_| inner.spec.allows(inner.args.len()))?;
+        let timeout = (waits.timeout)(&inner).ok()??;
+        let args = inner.args.iter().cloned().collect();
         Some(Waiting {
             spec,
-            task: Task::new(inner, args, self.session.db, quorum),
+            task: Task::new(inner.spec, args, self.session.db, quorum),
             timeout,
             held: None,
         })

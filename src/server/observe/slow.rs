@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::commands::core::facts::{SlowEntry, TracedStep};
 use crate::commands::core::spec::Flags;
 use crate::commands::dump::migrate;
-use crate::commands::{Call, Session, Spec};
+use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::config::{self, Config};
 use crate::resp::Arguments;
 
@@ -190,9 +190,9 @@ pub(super) fn secrets<'a>(
             .and_then(|name| config::find(str::from_utf8(name).ok()?));
         directive.is_some_and(|directive| directive.concealed || directive.name == "masteruser")
     };
-    if let Some(inner) = (Call { spec, args }).behind_prefix() {
+    if let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) {
         let skipped = args.len() - inner.args.len();
-        if inner.behind_prefix().is_some() {
+        if Prefixed::of(&inner).is_some() {
             return Box::new(move |at| at > skipped);
         }
         let secret = secrets(inner.spec, inner.args);
