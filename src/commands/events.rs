@@ -7,15 +7,14 @@
 //!
 //! Deliberately absent: `keymiss` (reads are not watched), `evicted` and what modules do, of which there is none here.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::core::call::Call;
+use super::core::handling::Mark;
+use super::core::notify::Events;
 use super::core::spec::{Group, Spec};
-use super::zset;
-use super::{hash, list, stream};
+use super::list;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
@@ -121,29 +120,14 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     events
 }
 
-/// Whether a command may write what is there already and change nothing by that, as Redis sees it: what is written anew is not
-/// taken away by who removes it elsewhere at the same time.
-fn may_add_nothing(spec: &Spec) -> bool {
-    matches!(spec.name, "SADD" | "SMOVE" | "ZADD" | "ZINCRBY" | "GEOADD")
-}
-
-/// Whether a command only writes what a stream knows of itself and its groups: to who watches the stream that is no change.
-fn keeps_books(spec: &Spec) -> bool {
-    spec.container == "XGROUP"
-        || matches!(
-            spec.name,
-            "XREADGROUP" | "XACK" | "XCLAIM" | "XAUTOCLAIM" | "XSETID"
-        )
-}
-
 /// Whether a command may write rows of a key and leave it as it was to those who watch it.
 pub fn may_change_nothing(spec: &Spec) -> bool {
-    may_add_nothing(spec) || keeps_books(spec)
+    spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
 
 /// Whether such a command has.
 pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
-    keeps_books(spec) || became.looks_as_before(now)
+    spec.has(Mark::Bookkeeping) || became.looks_as_before(now)
 }
 
 /// The events of having deleted, since the draft was saved, what had ended: a key, or fields of a hash, and with the last of
@@ -173,12 +157,6 @@ pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     events
 }
 
-/// What commands between nodes make of a key is told by who asked for them, since only that node knows what was asked for;
-/// but for what can only be known where the key is.
-fn is_between_nodes(spec: &Spec) -> bool {
-    spec.name.starts_with('.')
-}
-
 /// What a call, made at `now`, made of a key.
 fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Event; 2]> {
     let spec = call.spec;
@@ -197,23 +175,39 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
     } else if became.lacks_ended_fields(now) {
         add(Classes::HASH, word(b"hexpired"));
     }
+    let class = class_of(spec);
+    let declared = if spec.name == ".FILL" {
+        Some(Events::StoringStep)
+    } else if spec.name.starts_with('.') {
+        Some(Events::Step)
+    } else {
+        spec.events
+    };
     match (before, after) {
         (None, None) => {}
         (Some(_), None) => {
-            match spec.name {
-                "RENAME" | "RENAMENX" => {
+            let edits = match declared {
+                Some(Events::Renames) => {
                     add(Classes::GENERIC, word(b"rename_from"));
                     return events;
                 }
-                ".FILL" => {}
-                _ if is_between_nodes(spec) => return events,
-                // An empty result is not stored: its destination is only deleted.
-                _ if spec.name.ends_with("STORE") || spec.group == Group::Geo => {}
-                _ if class_of(spec) == Classes::STRING
-                    || matches!(spec.group, Group::Generic | Group::Server) => {}
-                _ => own_events(call, became, now)
-                    .into_iter()
-                    .for_each(|name| add(class_of(spec), name)),
+                Some(Events::Step) => return events,
+                Some(Events::Edits(_) | Events::Computed(_)) => true,
+                Some(
+                    Events::Writes(_)
+                    | Events::WritesList(_)
+                    | Events::Expiry
+                    | Events::StoringStep,
+                ) => false,
+                None => matches!(
+                    spec.group,
+                    Group::Hash | Group::Set | Group::List | Group::SortedSet | Group::Stream
+                ),
+            };
+            if edits {
+                for name in own_events(call, became, now) {
+                    add(class, name);
+                }
             }
             add(Classes::GENERIC, word(b"del"));
         }
@@ -221,26 +215,24 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
             if before.is_none() {
                 add(Classes::NEW, word(b"new"));
             }
-            let lasts = before != Some(end) && end.ms().is_some();
-            match spec.name {
-                "RENAME" | "RENAMENX" => add(Classes::GENERIC, word(b"rename_to")),
-                "EXPIRE" | "PEXPIRE" | "EXPIREAT" | "PEXPIREAT" | "GETEX" | "PERSIST" => {
-                    add(
-                        Classes::GENERIC,
-                        word(if end.ms().is_some() {
-                            b"expire"
-                        } else {
-                            b"persist"
-                        }),
-                    );
-                }
-                _ if may_add_nothing(spec) && became.looks_as_before(now) => {}
-                _ if is_between_nodes(spec) => {}
-                _ => {
-                    own_events(call, became, now)
-                        .into_iter()
-                        .for_each(|name| add(class_of(spec), name));
-                    if lasts && class_of(spec) == Classes::STRING {
+            let expires = end.ms().is_some();
+            match declared {
+                Some(Events::Renames) => add(Classes::GENERIC, word(b"rename_to")),
+                Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
+                Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
+                Some(Events::Step | Events::StoringStep) => {}
+                _ if spec.has(Mark::MayAddNothing) && became.looks_as_before(now) => {}
+                Some(
+                    Events::Writes(_)
+                    | Events::WritesList(_)
+                    | Events::Edits(_)
+                    | Events::Computed(_),
+                )
+                | None => {
+                    for name in own_events(call, became, now) {
+                        add(class, name);
+                    }
+                    if expires && before != Some(end) && class == Classes::STRING {
                         add(Classes::GENERIC, word(b"expire"));
                     }
                 }
@@ -270,68 +262,43 @@ fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
 
 fn class_of(spec: &Spec) -> Classes {
     match spec.group {
-        _ if spec.name == "SORT" => Classes::LIST,
+        _ if matches!(spec.events, Some(Events::WritesList(_))) => Classes::LIST,
         Group::String | Group::Bitmap | Group::Hyperloglog | Group::Dynamo => Classes::STRING,
         Group::Hash => Classes::HASH,
         Group::Set => Classes::SET,
         Group::List => Classes::LIST,
         Group::SortedSet | Group::Geo => Classes::SORTED_SET,
         Group::Stream => Classes::STREAM,
-        _ => Classes::GENERIC,
+        Group::Generic
+        | Group::Connection
+        | Group::PubSub
+        | Group::Transactions
+        | Group::Scripting
+        | Group::Server
+        | Group::Cluster => Classes::GENERIC,
     }
 }
 
-/// The events that a command is known by: nearly always one of its own name.
+/// The events that a command declares for one key. Only a read declares none; it gets here in a
+/// script, with the changes of the write before it.
 fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
-    if matches!(call.spec.name, "ZMPOP" | "BZMPOP") {
-        return [Bytes::from_static(zset::popped(call).as_bytes())]
-            .into_iter()
-            .collect();
-    }
-    let count = |cell: &Cell, kind| {
-        cell.summary()
-            .and_then(|local| local.part(kind))
-            .map_or(0, |part| part.count)
+    let names = match (call.spec.events, call.spec.group) {
+        (Some(Events::Computed(names)), _) => names(call, became, now),
+        (None, Group::List) => list::move_events(call, became, now),
+        (None, Group::Hash) => smallvec!["hset"],
+        (None, Group::Dynamo) => smallvec!["set"],
+        (None, Group::Stream) if call.spec.container.is_empty() => SmallVec::new(),
+        _ => return smallvec![own_event(call.spec)],
     };
-    let longer = |kind| count(&became.after, kind).cmp(&count(&became.before, kind));
-    let names = match call.spec.group {
-        Group::List => list::events(call, longer(Kind::List)),
-        Group::Hash => hash::events(call, longer(Kind::Hash)),
-        Group::Set if call.spec.name == "SMOVE" => {
-            SmallVec::from_slice(&[if longer(Kind::Set) == Ordering::Greater {
-                "sadd"
-            } else {
-                "srem"
-            }])
-        }
-        Group::SortedSet if call.spec.name == "ZADD" => SmallVec::from_slice(&[zset::added(call)]),
-        Group::Stream if call.spec.container.is_empty() => stream::events(call, became, now),
-        _ => return [own_event(call.spec)].into_iter().collect(),
-    };
-    names.into_iter().map(|name| name.into()).collect()
+    names.into_iter().map(Bytes::from).collect()
 }
 
 fn own_event(spec: &Spec) -> Bytes {
-    let word: &'static str = match spec.name {
-        "SET" | "SETEX" | "PSETEX" | "SETNX" | "GETSET" | "MSET" | "MSETNX" => "set",
-        "INCR" | "DECR" | "INCRBY" | "DECRBY" => "incrby",
-        "BITFIELD" => "setbit",
-        "BITOP" => "set",
-        "PFMERGE" => "pfadd",
-        "SORT" => "sortstore",
-        "RESTORE-ASKING" => "restore",
-        "ZINCRBY" => "zincr",
-        "BZPOPMIN" => "zpopmin",
-        "BZPOPMAX" => "zpopmax",
-        "GEOADD" => "zadd",
-        "GEORADIUS" | "GEORADIUSBYMEMBER" => "georadiusstore",
-        _ if spec.group == Group::Dynamo => "set",
-        _ if !spec.container.is_empty() => return spec.full_name().replace('|', "-").into(),
-        name => return name.to_ascii_lowercase().into(),
-    };
-    Bytes::from_static(word.as_bytes())
+    match spec.events {
+        Some(Events::Writes(name) | Events::WritesList(name) | Events::Edits(name)) => name.into(),
+        _ => spec.full_name().replace('|', "-").into(),
+    }
 }
-
 #[cfg(test)]
 mod tests {
     use super::*;

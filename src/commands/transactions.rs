@@ -5,6 +5,7 @@
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
+use super::core::handling::InMulti;
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
@@ -15,17 +16,20 @@ use crate::resp::Reply;
 pub static TABLE: &[Spec] = &[
     Spec::new("DISCARD", "", Group::Transactions, Handler::Session(discard))
         .doc("Gives up a transaction.", "2.0.0", "O(N), when N is the number of queued commands")
-        .flags(CHEAP),
+        .flags(CHEAP)
+        .in_multi(InMulti::AtOnce),
     Spec::new("EXEC", "", Group::Transactions, Handler::Session(exec))
         .doc(
             "Runs the commands of a transaction: isolated and all or nothing if their keys lie in one slot.",
             "1.2.0",
             "Depends on commands in the transaction",
         )
-        .flags(ALWAYS.and(Flags::SKIP_SLOWLOG)),
+        .flags(ALWAYS.and(Flags::SKIP_SLOWLOG))
+        .in_multi(InMulti::Executes),
     Spec::new("MULTI", "", Group::Transactions, Handler::Session(multi))
         .doc("Begins a transaction: commands are queued until EXEC.", "1.2.0", "O(1)")
-        .flags(CHEAP),
+        .flags(CHEAP)
+        .in_multi(InMulti::AtOnce),
     Spec::new("UNWATCH", "", Group::Transactions, Handler::Session(unwatch))
         .doc("Forgets the keys that are watched.", "2.2.0", "O(1)")
         .flags(CHEAP),
@@ -34,7 +38,8 @@ pub static TABLE: &[Spec] = &[
         .arity(-2)
         .flags(CHEAP)
         .keys(Keys::ALL)
-        .access(&[&["RO"]]),
+        .access(&[&["RO"]])
+        .in_multi(InMulti::AtOnce),
 ];
 
 const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);

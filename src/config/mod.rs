@@ -36,7 +36,7 @@ pub use schedule::Schedule;
 pub use settings::Settings;
 pub use source::{Sources, without};
 pub use statement::decode;
-pub use table::{Directive, Meaning, Mutability, find};
+pub use table::{Directive, Meaning, Mutability, Reload, find};
 pub use tls::{KeyFiles, Requirement, TlsConfig};
 pub use typed::Config;
 pub use types::{

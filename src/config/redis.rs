@@ -5,7 +5,7 @@
 use super::special;
 use super::table::{
     Directive, Meaning, Mutability, Mutability::Fixed, Mutability::Live, Mutability::Protected,
-    bytes, int,
+    bytes, int, ours,
 };
 use super::value::SettingKind;
 
@@ -193,7 +193,9 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("masterauth", SettingKind::Text, "", Live)
         .alias("primaryauth")
         .concealed(),
-    ignored("masteruser", SettingKind::Text, "", Live).alias("primaryuser"),
+    ignored("masteruser", SettingKind::Text, "", Live)
+        .redacted()
+        .alias("primaryuser"),
     ignored("maxmemory-clients", SettingKind::BytesOrPercent, "0", Live),
     ignored("maxmemory-eviction-tenacity", int(0, 100), "10", Live),
     ignored(
@@ -271,7 +273,10 @@ pub(super) const IGNORED: &[Directive] = &[
         SettingKind::Words(special::save),
         "3600 1 300 100 60 10000",
         Live,
-    ),
+    )
+    .accumulates()
+    .may_be_bare()
+    .words_per_line(2),
     ignored("server_cpulist", SettingKind::Text, "", Fixed).alias("server-cpulist"),
     ignored("set-max-intset-entries", int(0, LONG), "512", Live),
     ignored("set-max-listpack-entries", int(0, LONG), "128", Live),
@@ -330,15 +335,9 @@ const fn ignored(
 ) -> Directive {
     let doc = "A directive of Redis without meaning here.";
     Directive {
-        name,
-        alias: None,
-        kind,
-        default,
-        change,
         meaning: Meaning::Ignored,
         doc,
-        hidden: false,
-        concealed: false,
+        ..ours(name, kind, default, change)
     }
 }
 

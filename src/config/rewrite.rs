@@ -94,30 +94,22 @@ fn places(lines: &[Vec<u8>]) -> HashMap<&'static str, Vec<usize>> {
 /// The lines that say that `directive` is `text`.
 fn statements(directive: &Directive, text: &str) -> Vec<String> {
     let name = directive.name;
-    let words: Vec<&str> = text.split_whitespace().collect();
-    let each = |size: usize| {
+    if text.is_empty() {
+        vec![format!("{name} \"\"")]
+    } else if let Some(count) = directive.words_per_line {
+        let words: Vec<&str> = text.split_whitespace().collect();
         words
-            .chunks(size)
+            .chunks(count)
             .map(|group| format!("{name} {}", group.join(" ")))
             .collect()
-    };
-    match name {
-        _ if text.is_empty() => vec![format!("{name} \"\"")],
-        "join" => each(1),
-        "save" => each(2),
-        "database-quorum" => each(3),
-        "client-output-buffer-limit" => each(4),
-        _ if matches!(
-            directive.kind,
-            SettingKind::Words(_) | SettingKind::Flags(_)
-        ) =>
-        {
-            vec![format!("{name} {text}")]
-        }
-        _ => vec![format!(
-            "{name} {}",
-            words::quote(&directive.kind.readable(text))
-        )],
+    } else if matches!(
+        directive.kind,
+        SettingKind::Words(_) | SettingKind::Flags(_)
+    ) {
+        vec![format!("{name} {text}")]
+    } else {
+        let readable = directive.kind.readable(text);
+        vec![format!("{name} {}", words::quote(&readable))]
     }
 }
 

@@ -273,13 +273,12 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
 /// The new text of a setting. Lists are parted at single blanks, and nothing has no parts, as in Redis.
 fn read(directive: &Directive, value: &[u8], values: &Values) -> Result<String, String> {
     let value = str::from_utf8(value).map_err(|_| "argument must be UTF-8 text")?;
-    let words: Vec<String> =
-        match directive.kind.takes_many() && directive.name != "notify-keyspace-events" {
-            true if value.is_empty() => Vec::new(),
-            true => value.split(' ').map(str::to_owned).collect(),
-            false => vec![value.to_owned()],
-        };
-    let previous = if directive.accumulates() {
+    let words: Vec<String> = match directive.kind.takes_many() && !directive.unsplit {
+        true if value.is_empty() => Vec::new(),
+        true => value.split(' ').map(str::to_owned).collect(),
+        false => vec![value.to_owned()],
+    };
+    let previous = if directive.accumulates {
         ""
     } else {
         values.text(directive)

@@ -181,7 +181,7 @@ impl Loader {
         directive: &'static Directive,
         arguments: &[String],
     ) -> Result<(), String> {
-        let afresh = directive.accumulates() && !self.begun.contains(&directive.name);
+        let afresh = directive.accumulates && !self.begun.contains(&directive.name);
         let previous = if afresh {
             ""
         } else {
@@ -196,7 +196,7 @@ impl Loader {
         {
             self.ignored.push(directive.name);
         }
-        if directive.accumulates() {
+        if directive.accumulates {
             self.begun.push(directive.name);
         }
         self.values.put(directive, text);
@@ -324,7 +324,7 @@ impl Loader {
 /// The words of a list that was given as one word with blanks in it, as from the environment or in quotes.
 fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, String> {
     match arguments {
-        [] if directive.name == "save" => Ok(vec![String::new()]),
+        [] if directive.may_be_bare => Ok(vec![String::new()]),
         [] => Err("wrong number of arguments".to_owned()),
         [one] if directive.kind.takes_many() && !one.is_empty() => {
             words::split(one).map_err(str::to_owned)

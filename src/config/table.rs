@@ -29,6 +29,39 @@ pub struct Directive {
     pub hidden: bool,
     /// Whether its value is a secret, which is shown to nobody. One of ours may come from the file that `NAME-file` names.
     pub concealed: bool,
+    /// Whether statements add to it within one source; the next source begins afresh.
+    pub accumulates: bool,
+    /// Whether a statement without arguments stands for the empty value.
+    pub may_be_bare: bool,
+    /// Whether `CONFIG SET` takes its value as one word, although a file may give several.
+    pub unsplit: bool,
+    /// Whether the slow log and `MONITOR` hide its value, although `CONFIG GET` shows it.
+    pub redacted: bool,
+    /// How many words `CONFIG REWRITE` puts on a line; none for all.
+    pub words_per_line: Option<usize>,
+    /// What a running node updates when it changes.
+    pub reload: Reload,
+}
+
+/// The part of a running node that is updated when a setting changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reload {
+    /// It is read where it is used, or handed to the node by `configure` in `server/host.rs`.
+    General,
+    /// The store's sync policy.
+    SyncPolicy,
+    /// R and W of all databases.
+    Quorums,
+    /// The set of strict databases.
+    StrictDatabases,
+    /// The size of the row cache.
+    RowCache,
+    /// The threshold of `LATENCY`.
+    LatencyMonitor,
+    /// The sampling of traces.
+    Tracing,
+    /// The slow log.
+    SlowLog,
 }
 
 /// Whether `CONFIG SET` may change a setting of a running node.
@@ -84,9 +117,39 @@ impl Directive {
         }
     }
 
-    /// Whether statements add to it: within one source each statement adds, the next source begins afresh.
-    pub fn accumulates(&self) -> bool {
-        matches!(self.name, "join" | "save")
+    /// Declares that statements add to it within one source; the next source begins afresh.
+    pub(super) const fn accumulates(mut self) -> Directive {
+        self.accumulates = true;
+        self
+    }
+
+    /// Declares that a statement without arguments stands for the empty value.
+    pub(super) const fn may_be_bare(mut self) -> Directive {
+        self.may_be_bare = true;
+        self
+    }
+
+    /// Declares that `CONFIG SET` takes its value as one word, although a file may give several.
+    pub(super) const fn unsplit(mut self) -> Directive {
+        self.unsplit = true;
+        self
+    }
+
+    /// Declares that the slow log and `MONITOR` hide its value, although `CONFIG GET` shows it.
+    pub(super) const fn redacted(mut self) -> Directive {
+        self.redacted = true;
+        self
+    }
+
+    /// Has `CONFIG REWRITE` write one line for every `count` words.
+    pub(super) const fn words_per_line(mut self, count: usize) -> Directive {
+        self.words_per_line = Some(count);
+        self
+    }
+
+    /// Names the part of a running node that follows it.
+    const fn reload(self, reload: Reload) -> Directive {
+        Directive { reload, ..self }
     }
 
     /// Makes it a secret.
@@ -134,7 +197,7 @@ pub(super) const fn bytes(min: i128, max: i128) -> SettingKind {
     SettingKind::Bytes { min, max }
 }
 
-const fn ours(
+pub(super) const fn ours(
     name: &'static str,
     kind: SettingKind,
     default: &'static str,
@@ -150,6 +213,12 @@ const fn ours(
         doc: "",
         hidden: false,
         concealed: false,
+        accumulates: false,
+        may_be_bare: false,
+        unsplit: false,
+        redacted: false,
+        words_per_line: None,
+        reload: Reload::General,
     }
 }
 
@@ -234,6 +303,8 @@ const NETWORK: &[Directive] = &[
 
 const CLUSTER: &[Directive] = &[
     ours("join", SettingKind::Words(special::join), "", Fixed)
+        .accumulates()
+        .words_per_line(1)
         .doc(
         "A node of the cluster to join, host:peer-port (default 16379). May be repeated; tried for ever. A node whose own \
          address comes first founds the cluster if no other answers.",
@@ -269,17 +340,23 @@ const QUORUMS: &[Directive] = &[
     ours("replicas", int(1, 16), "3", Fixed)
         .doc("N: nodes that keep each key. With fewer nodes than this, every node keeps every key."),
     ours("read-quorum", int(1, 16), "2", Live)
+        .reload(Reload::Quorums)
         .doc("R: nodes that must answer a read, if a client asks for no other number."),
     ours("write-quorum", int(1, 16), "2", Live)
+        .reload(Reload::Quorums)
         .doc("W: nodes that must have a write before it is acknowledged, if a client asks for no other number."),
     ours("write-zones", int(1, 15), "1", Live).doc(
         "Zones in which nodes must have a write before it is acknowledged, if a client asks for no other number; no more than \
          the key's own nodes stand in.",
     ),
     ours("database-quorum", SettingKind::Words(special::database_quorums), "", Live)
+        .words_per_line(3)
+        .reload(Reload::Quorums)
         .doc("A database with an R and W of its own: number, R, W. May be repeated. Empty: no database has. No more nodes are \
              asked than own its keys."),
-    ours("strict-databases", SettingKind::Words(special::strict_databases), "", Live).doc(
+    ours("strict-databases", SettingKind::Words(special::strict_databases), "", Live)
+        .reload(Reload::StrictDatabases)
+        .doc(
         "Databases in which only a key's owners count for R and W, and no stand-ins: numbers, or all. Then locks and \
          counters stay exact while nodes come and go, and writes fail where fewer than W owners are reachable.",
     ),
@@ -287,7 +364,9 @@ const QUORUMS: &[Directive] = &[
 
 const DATA: &[Directive] = &[
     ours("dir", SettingKind::Path, "data", Protected).doc("Directory of this node's data; made if missing. One node each."),
-    ours("appendfsync", SettingKind::Choice(FSYNC), "everysec", Live).doc(
+    ours("appendfsync", SettingKind::Choice(FSYNC), "everysec", Live)
+        .reload(Reload::SyncPolicy)
+        .doc(
         "When writes are forced to disk: always (before they are acknowledged), everysec, no (as the system likes).",
     ),
     ours("disk-free-min", bytes(0, LONG), "67108864", Live).doc(
@@ -297,6 +376,7 @@ const DATA: &[Directive] = &[
     ours("disk-stall-timeout", int(0, INT), "30", Live)
         .doc("Seconds without progress of a write after which the disk is taken for broken. 0: never."),
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
+        .reload(Reload::RowCache)
         .doc("Memory for the cache of rows; the data itself is on disk, never evicted. 0: chosen automatically."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
 ];
@@ -347,8 +427,10 @@ const CLIENTS: &[Directive] = &[
     ours("client-query-buffer-limit", bytes(MEBIBYTE, LONG), "1073741824", Live)
         .doc("Most bytes of requests that may wait for one client."),
     ours("client-output-buffer-limit", SettingKind::Words(special::output_limits), OUTPUT_LIMITS, Live)
+        .words_per_line(4)
         .doc("Most bytes of replies that may wait for a client, by class: hard, soft, seconds above soft."),
     ours("notify-keyspace-events", SettingKind::Words(special::keyspace_events), "", Live)
+        .unsplit()
         .doc("Which changes of keys are published to subscribers, as letters. Set it alike on all nodes."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it. Set it alike on all nodes."),
@@ -360,18 +442,25 @@ const CLIENTS: &[Directive] = &[
     ours("shutdown-timeout", int(0, INT), "10", Live)
         .doc("Seconds that a node may take to stop, most of them for clients that it told to go elsewhere. 0: none are told."),
     ours("slowlog-log-slower-than", int(-1, LONG), "10000", Live)
+        .reload(Reload::SlowLog)
         .alias("commandlog-execution-slower-than")
         .doc("Microseconds from which a command is kept in the slow log. 0: every command. -1: none."),
-    ours("slowlog-trace", SettingKind::Bool, "no", Live).doc(
+    ours("slowlog-trace", SettingKind::Bool, "no", Live)
+        .reload(Reload::SlowLog)
+        .doc(
         "Keep with each slow command what became of it, step by step, for DYNAMO.SLOW. Costs every command a little.",
     ),
     ours("trace-collector", SettingKind::Text, "", Fixed)
         .doc("host:port of an OpenTelemetry collector that takes OTLP over HTTP, usually 127.0.0.1:4318. Empty: none."),
-    ours("trace-one-in", int(0, LONG), "1000", Live).doc("The collector gets one command in so many. 0: none."),
+    ours("trace-one-in", int(0, LONG), "1000", Live)
+        .reload(Reload::Tracing)
+        .doc("The collector gets one command in so many. 0: none."),
     ours("slowlog-max-len", int(0, LONG), "128", Live)
+        .reload(Reload::SlowLog)
         .alias("commandlog-slow-execution-max-len")
         .doc("How many commands the slow log keeps."),
     ours("latency-monitor-threshold", int(0, LONG), "0", Live)
+        .reload(Reload::LatencyMonitor)
         .doc("Milliseconds from which LATENCY keeps what took long. 0: nothing."),
     ours("latency-tracking", SettingKind::Bool, "yes", Live)
         .doc("Show in INFO latencystats and LATENCY HISTOGRAM how long the calls of each command took."),

@@ -38,6 +38,7 @@ use super::dispatch::{TouchedKeys, Wrote, touched};
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{Host, Pause};
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
@@ -284,7 +285,7 @@ impl Connection {
 
     /// Whether the client has had the node end.
     fn ends_node(&self) -> bool {
-        self.session.closing && self.last.is_some_and(|spec| spec.name == "SHUTDOWN")
+        self.session.closing && self.last.is_some_and(|spec| spec.has(Mark::StopsNode))
     }
 
     /// Starts every whole request that has come, and writes the replies.
@@ -615,7 +616,7 @@ fn is_http(args: &Arguments) -> bool {
 
 /// Whether a command asks for what becomes of another.
 fn explains(spec: Option<&Spec>) -> bool {
-    spec.is_some_and(|spec| matches!(spec.run, Handler::Prefix(_)) && spec.name.ends_with("TRACE"))
+    spec.is_some_and(|spec| spec.has(Mark::Traces))
 }
 
 impl Server {

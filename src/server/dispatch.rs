@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::Server;
 use crate::commands::core::errors::{NO_AUTH, miscounted};
+use crate::commands::core::handling::InMulti;
 use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
@@ -52,7 +53,7 @@ impl Server {
             Ok(spec) => {
                 self.stats.rejected(spec);
                 let error = miscounted(spec, &args);
-                let error = if spec.name == "EXEC" {
+                let error = if spec.in_multi == InMulti::Executes {
                     aborted(error)
                 } else {
                     error

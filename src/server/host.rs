@@ -18,7 +18,7 @@ use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::events::Classes;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
-use crate::config::{Config, Fsync};
+use crate::config::{Config, Fsync, Reload};
 use crate::env::blocking;
 use crate::node::Node;
 use crate::replication::repair::throttle::Rules;
@@ -196,7 +196,8 @@ impl Host for Server {
         }
         changed
             .into_iter()
-            .for_each(|name| self.apply(name, &config));
+            .filter_map(crate::config::find)
+            .for_each(|directive| self.apply(directive.reload, &config));
         Ok(())
     }
 
@@ -291,37 +292,37 @@ impl Server {
     pub(super) fn apply_again(&self) {
         let config = self.settings.config();
         [
-            "appendfsync",
-            "write-quorum",
-            "strict-databases",
-            "maxmemory",
+            Reload::SyncPolicy,
+            Reload::Quorums,
+            Reload::StrictDatabases,
+            Reload::RowCache,
         ]
         .into_iter()
-        .for_each(|name| self.apply(name, &config));
+        .for_each(|reload| self.apply(reload, &config));
     }
 
     /// Has the running parts follow a setting that was changed.
-    fn apply(&self, name: &str, config: &Config) {
+    fn apply(&self, reload: Reload, config: &Config) {
         let node = self.node();
         let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
-        match name {
-            "appendfsync" => replica.set_sync_policy(sync_policy(config.fsync)),
-            "read-quorum" | "write-quorum" | "database-quorum" => {
+        match reload {
+            Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
+            Reload::Quorums => {
                 quorums.set(
                     config.read_quorum,
                     config.write_quorum,
                     &config.database_quorums,
                 );
             }
-            "strict-databases" => quorums.set_strict(|db| config.strict_databases.contains(db.0)),
-            "maxmemory" => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
-            "latency-monitor-threshold" => self.spikes.set_threshold(config.latency_threshold_ms),
-            "trace-one-in" => self.spans.configure(config),
-            "slowlog-log-slower-than" | "slowlog-max-len" | "slowlog-trace" => {
-                self.slow.configure(config)
+            Reload::StrictDatabases => {
+                quorums.set_strict(|db| config.strict_databases.contains(db.0))
             }
+            Reload::RowCache => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
+            Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
+            Reload::Tracing => self.spans.configure(config),
+            Reload::SlowLog => self.slow.configure(config),
             // What else changes is in here, or read from the settings where it is needed.
-            _ => configure(&node, config),
+            Reload::General => configure(&node, config),
         }
     }
 }

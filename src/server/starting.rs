@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use super::Server;
 use super::observe::sampler::Samples;
 use crate::commands::acl::{Credential, Login};
+use crate::commands::core::handling::Mark;
 use crate::commands::core::session::DEFAULT_USER;
 use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::commands::{Call, CommandError, Session, Spec};
@@ -50,7 +51,8 @@ impl Server {
         call: &Call,
     ) -> Result<(), CommandError> {
         // It would be told that there is no password, and there may be one.
-        let is_misled = || call.spec.name == "AUTH" && call.args.len() == 2 && self.users.is_open();
+        let is_misled =
+            || call.spec.has(Mark::Authenticates) && call.args.len() == 2 && self.users.is_open();
         if (self.is_starting() || session.early.is_some())
             && (!needs_no_node(call.spec) || is_misled())
         {
@@ -91,13 +93,8 @@ impl Server {
 
 /// Whether it is about the client's own connection, or asks what the server is.
 fn needs_no_node(spec: &Spec) -> bool {
-    let command = if spec.container.is_empty() {
-        spec.name
-    } else {
-        spec.container
-    };
     let is_harmless = matches!(spec.group, Group::Connection | Group::Transactions)
-        || matches!(command, "INFO" | "COMMAND" | "TIME");
+        || spec.has(Mark::WhileStarting);
     let is_own = matches!(spec.run, Handler::Session(_) | Handler::Node(_));
     is_own && is_harmless && spec.flags.has(Flags::LOADING) && !spec.flags.has(Flags::ADMIN)
 }

@@ -91,17 +91,10 @@ pub fn access_words(spec: &Spec, at: usize) -> &'static [&'static str] {
     }
 }
 
-/// What one call does to that key: of some commands options decide.
+/// What one call does to the key that is `at`-th among its keys.
 pub fn access_words_of_call(spec: &Spec, args: &[Bytes], at: usize) -> &'static [&'static str] {
-    let has = |from: usize, option: &[u8]| {
-        args.iter()
-            .skip(from)
-            .any(|arg| arg.eq_ignore_ascii_case(option))
-    };
-    match spec.name {
-        "SET" if !has(3, b"get") => &["OW", "update"],
-        "BITFIELD" if !has(2, b"set") && !has(2, b"incrby") => &["RO", "access"],
-        "SET" | "BITFIELD" => &["RW", "access", "update"],
-        _ => access_words(spec, at),
+    match spec.access_of_call {
+        Some(access) => access(args),
+        None => access_words(spec, at),
     }
 }

@@ -9,8 +9,10 @@ mod range;
 use bytes::{Bytes, BytesMut};
 
 use self::range::{Span, Unit};
+use super::core::across::Steps;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, SYNTAX};
+use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
@@ -27,7 +29,8 @@ pub const TABLE: &[Spec] = &[
             "O(N), N the length",
         )
         .arity(4)
-        .flags(Flags::DENYOOM),
+        .flags(Flags::DENYOOM)
+        .events(Events::Writes("setbit")),
     read("GETBIT", "key offset", getbit)
         .doc("Returns a bit of a string.", "2.2.0", "O(1)")
         .arity(3)
@@ -63,7 +66,9 @@ pub const TABLE: &[Spec] = &[
         last: -1,
         step: 1,
     })
-    .access(&[&["OW", "update"], &["RO", "access"]]),
+    .access(&[&["OW", "update"], &["RO", "access"]])
+    .events(Events::Writes("set"))
+    .steps(Steps::BitOperation),
     write(
         "BITFIELD",
         "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | \
@@ -77,7 +82,9 @@ pub const TABLE: &[Spec] = &[
     )
     .arity(-2)
     .flags(Flags::DENYOOM)
-    .access(&[&["RW", "access", "update", "variable_flags"]]),
+    .access(&[&["RW", "access", "update", "variable_flags"]])
+    .events(Events::Writes("setbit"))
+    .access_of_call(access_of_bitfield),
     read(
         "BITFIELD_RO",
         "key [GET encoding offset [GET encoding offset ...]]",
@@ -307,6 +314,14 @@ fn bitop(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(len as i64))
 }
 
+fn access_of_bitfield(args: &[Bytes]) -> &'static [&'static str] {
+    let mut options = args.iter().skip(2);
+    if options.any(|arg| arg.eq_ignore_ascii_case(b"set") || arg.eq_ignore_ascii_case(b"incrby")) {
+        &["RW", "access", "update"]
+    } else {
+        &["RO", "access"]
+    }
+}
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -31,3 +31,40 @@ pub enum Operation {
     /// What the first has and no other.
     Diff,
 }
+
+/// The single-key steps that make up a command which is [`Across::Gather`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Steps {
+    /// It has one key, is split, or does not run over rows.
+    None,
+    /// Fetches all keys, and runs the handler over the copies. The default for reads.
+    Read,
+    /// Copies the key, then removes the source.
+    Rename,
+    /// Like `Rename`, unless the target exists.
+    RenameIfAbsent,
+    /// Checks that no key exists, then sets all.
+    SetAllIfNone,
+    /// Adds a member to one set, then removes it from the other.
+    MoveMember,
+    /// Combines sets, and stores the result.
+    StoreSet(Operation),
+    /// Stores members of sorted sets in the first key.
+    StoreSorted,
+    /// Stores the result of a geo search in the first key.
+    StorePlaces,
+    /// Stores the result of a geo search in the last key.
+    StorePlacesLast,
+    /// Combines strings bit by bit, and stores the result.
+    BitOperation,
+    /// Merges HyperLogLogs into the first key.
+    MergeCounts,
+    /// Sorts, and reads the keys that patterns name.
+    Sort,
+    /// Moves an element from one list to another.
+    MoveElement,
+    /// Reads each stream at its own coordinator.
+    ReadStreams,
+    /// Tries the keys in order until one has an element. The row must declare `waits`.
+    FirstOf,
+}

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 
 use super::call::Call;
+use super::handling::Mark;
 use super::spec::Spec;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
@@ -160,7 +161,7 @@ pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
 
 /// `args` are too few or too many for what they call. `DEBUG` tells it in words of its own.
 pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
-    match args.get(1).filter(|_| spec.container == "DEBUG") {
+    match args.get(1).filter(|_| spec.has(Mark::Debugs)) {
         Some(sub) => unknown_or_misused(spec.container, sub),
         None => wrong_arity(&spec.full_name()),
     }

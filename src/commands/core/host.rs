@@ -5,10 +5,11 @@ use bytes::Bytes;
 use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
+use super::handling::Mark;
 use super::operator::OperatorRequest;
 use super::requests::News;
 use super::session::{Session, Subscription};
-use super::spec::{Flags, Group, Spec};
+use super::spec::{Group, Spec};
 use crate::resp::Reply;
 
 /// The node that a command runs on, as far as commands may know and change it.
@@ -171,16 +172,10 @@ pub enum PauseScope {
 impl Pause {
     /// Whether a command waits for its end. Among those that write are, as in Redis, messages and PFCOUNT.
     pub fn holds(&self, spec: &Spec) -> bool {
-        let writes = || {
-            spec.flags.has(Flags::WRITE)
-                || (spec.container.is_empty()
-                    && matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT"))
-        };
         // Another pause waits for the end of one that holds up everything, or would make that longer.
-        let goes_on =
-            spec.group == Group::Connection && (spec.container, spec.name) != ("CLIENT", "PAUSE");
+        let goes_on = spec.group == Group::Connection && !spec.has(Mark::Pauses);
         match self.holds {
-            PauseScope::Writes => !goes_on && writes(),
+            PauseScope::Writes => !goes_on && spec.counts_as_write(),
             PauseScope::Most => !goes_on,
             PauseScope::All => true,
         }

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::credential::{Credential, Login};
 use super::errors::{CommandError, NO_AUTH};
+use super::handling::Mark;
 use super::spec::{Flags, Group, Spec};
 use crate::base::id::Db;
 use crate::rdb::write::RdbVersion;
@@ -322,7 +323,7 @@ const ONLY_LISTENS: &str =
 
 fn goes_with_listening(spec: &Spec) -> bool {
     let subscribes = spec.group == Group::PubSub && spec.flags.has(Flags::NOSCRIPT);
-    subscribes || (spec.container.is_empty() && matches!(spec.name, "PING" | "QUIT" | "RESET"))
+    subscribes || spec.has(Mark::WhileSubscribed)
 }
 
 /// What a replica, or a tool that acts as one, has asked for.

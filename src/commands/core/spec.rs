@@ -2,12 +2,16 @@
 
 use bytes::Bytes;
 
+use super::across::Steps;
 pub use super::across::{Across, Combine};
 use super::call::Call;
 use super::errors::{Answer, CommandError};
+use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
+use super::notify::Events;
 use super::requests::{AboutScripts, Listening, Migration, ScriptCall};
 use super::session::{Quorum, Session};
+use super::syntax::ArgumentKind;
 use super::waiting::Waits;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
@@ -63,7 +67,26 @@ pub struct Spec {
     pub only_looks: bool,
     /// What it touches beside its keys and the connection's database.
     pub reach: Reach,
+    /// Its keyspace events. Every write over rows has them.
+    pub events: Option<Events>,
+    /// Its steps for keys of several partitions.
+    pub steps: Steps,
+    /// Its behaviour in a transaction.
+    pub in_multi: InMulti,
+    /// Its behaviour in a script.
+    pub in_script: InScript,
+    /// Its secret arguments.
+    pub secrets: Secrets,
+    /// Its access to keys, where options decide that.
+    pub access_of_call: Option<AccessOfCall>,
+    /// The types of those arguments whose names would suggest another.
+    pub argument_kinds: &'static [(&'static str, ArgumentKind)],
+    /// One bit for each [`Mark`].
+    pub marks: u32,
 }
+
+/// What a call with these arguments does to its keys, in the words of [`Spec::access`].
+pub type AccessOfCall = fn(&[Bytes]) -> &'static [&'static str];
 
 /// What a command touches beside its keys and the connection's database; its user needs the right to that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -446,6 +469,17 @@ impl Spec {
             reads_undeclared_keys: None,
             only_looks: false,
             reach: Reach::None,
+            events: None,
+            steps: match run {
+                Handler::Read(_) => Steps::Read,
+                _ => Steps::None,
+            },
+            in_multi: InMulti::Queued,
+            in_script: InScript::Runs,
+            secrets: Secrets::None,
+            access_of_call: None,
+            argument_kinds: &[],
+            marks: 0,
         }
     }
 
@@ -545,6 +579,67 @@ impl Spec {
     pub const fn reach(mut self, reach: Reach) -> Spec {
         self.reach = reach;
         self
+    }
+
+    /// Sets its keyspace events. Every write over rows has them.
+    pub const fn events(mut self, events: Events) -> Spec {
+        self.events = Some(events);
+        self
+    }
+
+    /// Sets its steps for keys of several partitions.
+    pub const fn steps(mut self, steps: Steps) -> Spec {
+        self.steps = steps;
+        self
+    }
+
+    /// Sets its behaviour in a transaction.
+    pub const fn in_multi(mut self, in_multi: InMulti) -> Spec {
+        self.in_multi = in_multi;
+        self
+    }
+
+    /// Sets its behaviour in a script.
+    pub const fn in_script(mut self, in_script: InScript) -> Spec {
+        self.in_script = in_script;
+        self
+    }
+
+    /// Sets its secret arguments.
+    pub const fn secrets(mut self, secrets: Secrets) -> Spec {
+        self.secrets = secrets;
+        self
+    }
+
+    /// Sets its access to keys, where options decide that.
+    pub const fn access_of_call(mut self, access_of_call: AccessOfCall) -> Spec {
+        self.access_of_call = Some(access_of_call);
+        self
+    }
+
+    /// Sets the types of those arguments whose names would suggest another.
+    pub const fn argument_kinds(
+        mut self,
+        argument_kinds: &'static [(&'static str, ArgumentKind)],
+    ) -> Spec {
+        self.argument_kinds = argument_kinds;
+        self
+    }
+
+    /// Adds a mark.
+    pub const fn mark(mut self, mark: Mark) -> Spec {
+        self.marks |= 1 << mark as u32;
+        self
+    }
+
+    /// Whether it has a mark.
+    pub const fn has(&self, mark: Mark) -> bool {
+        self.marks & (1 << mark as u32) != 0
+    }
+
+    /// Whether `CLIENT PAUSE WRITE` holds it and read-only scripts refuse it.
+    pub const fn counts_as_write(&self) -> bool {
+        self.flags.has(Flags::WRITE) || self.has(Mark::CountsAsWrite)
     }
 
     /// Marks it as for machines only.

@@ -252,6 +252,10 @@ impl Builder<'_> {
     }
 
     fn kind(&self, name: &str) -> ArgumentKind {
+        let mut declared = self.spec.argument_kinds.iter();
+        if let Some((_, kind)) = declared.find(|(known, _)| *known == name) {
+            return *kind;
+        }
         match name {
             "key" | "newkey" | "source" | "destination" | "key1" | "key2" | "destkey"
             | "sourcekey" | "dst" | "src"
@@ -259,23 +263,16 @@ impl Builder<'_> {
             {
                 ArgumentKind::Key
             }
-            "increment" if self.spec.name.ends_with("FLOAT") => ArgumentKind::Double,
             "longitude" | "latitude" | "radius" | "width" | "height" | "score" => {
-                ArgumentKind::Double
-            }
-            "min" | "max" if self.spec.name.ends_with("SCORE") || self.spec.name == "ZCOUNT" => {
                 ArgumentKind::Double
             }
             "timeout" if matches!(self.spec.group, Group::List | Group::SortedSet) => {
                 ArgumentKind::Double
             }
-            // They may be scores and members as well.
-            "start" | "stop" if self.spec.name == "ZRANGE" => ArgumentKind::String,
             "pattern" => ArgumentKind::Pattern,
             "unix-time-seconds" | "unix-time-milliseconds" => ArgumentKind::UnixTime,
             "value" if self.spec.group == Group::Bitmap => ArgumentKind::Integer,
             "start" | "end" if self.spec.group == Group::Stream => ArgumentKind::String,
-            "min-idle-time" if self.spec.name == "XPENDING" => ArgumentKind::Integer,
             name if INTEGERS.contains(&name) => ArgumentKind::Integer,
             _ => ArgumentKind::String,
         }

@@ -10,6 +10,8 @@ pub use self::encode::{Encoded, KeyEncoder, encode_key};
 pub use self::restore::{BAD_FOOTER, BAD_FORMAT};
 use super::core::call::Call;
 use super::core::errors::Answer;
+use super::core::handling::Secrets;
+use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::model::View;
 use crate::rdb::write::RdbVersion;
@@ -50,7 +52,8 @@ pub(super) const RESTORE: Spec = Spec::new(
 .flags(Flags::DENYOOM)
 .keys(Keys::FIRST)
 .access(&[&["OW", "update"]])
-.categories(DANGEROUS);
+.categories(DANGEROUS)
+.events(Events::Writes("restore"));
 
 pub(super) const RESTORE_ASKING: Spec = Spec {
     name: "RESTORE-ASKING",
@@ -77,7 +80,8 @@ pub(super) const MIGRATE: Spec = Spec::new(
 .keys(Keys::Found(migrate::keys))
 .access(&[&["RW", "access", "delete"]])
 .tips(&["nondeterministic_output"])
-.categories(DANGEROUS);
+.categories(DANGEROUS)
+.secrets(Secrets::Found(migrate::secrets));
 
 fn dump(call: &Call, view: &mut View) -> Answer {
     let encoded = encode_key(view, call.arg(1), PAYLOAD_VERSION)?;

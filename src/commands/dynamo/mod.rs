@@ -13,7 +13,9 @@ use bytes::Bytes;
 
 use super::core::call::{Call, Cursor, int};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
+use super::core::handling::Mark;
 use super::core::host::Host;
+use super::core::notify::Events;
 use super::core::session::{MAX_ZONES, Quorum, Session};
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::core::when::When;
@@ -60,7 +62,9 @@ pub(super) const PUT: Spec = sub(
 )
 .arity(-5)
 .flags(Flags::DENYOOM)
-.keys(KEY);
+.keys(KEY)
+.events(Events::Writes("set"))
+.mark(Mark::NamesContext);
 pub(super) const DEL: Spec = sub(
     "DEL",
     "key context [FIELD field | MEMBER member | ENTRY id | INDEX index | KIND kind]",
@@ -72,7 +76,9 @@ pub(super) const DEL: Spec = sub(
     "O(N), N the number of siblings, or of elements of a kind",
 )
 .arity(-4)
-.keys(KEY);
+.keys(KEY)
+.events(Events::Writes("set"))
+.mark(Mark::NamesContext);
 pub(super) const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES zones] [STRICT <yes | no>]", Handler::Session(quorum))
     .doc(
         "Sets, or shows, how many replicas in how many zones answer this connection's reads and writes, and which count.",

@@ -5,8 +5,11 @@ mod keyspace;
 pub(super) mod object;
 pub mod sort;
 
+use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, NO_SUCH_KEY};
+use super::core::handling::InScript;
+use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, Keys, Reach, Spec};
 use super::dump;
 use super::help::help;
@@ -28,14 +31,16 @@ pub const TABLE: &[Spec] = &[
         .arity(-2)
         .keys(Keys::ALL)
         .split(Combine::Sum)
-        .access(&[&["RM", "delete"]]),
+        .access(&[&["RM", "delete"]])
+        .events(Events::Writes("del")),
     write("UNLINK", "key [key ...]", del)
         .doc("Deletes keys: the same as DEL, which never waits for memory here.", "4.0.0", "O(N), N the number of keys")
         .arity(-2)
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
-        .access(&[&["RM", "delete"]]),
+        .access(&[&["RM", "delete"]])
+        .events(Events::Writes("unlink")),
     read("EXISTS", "key [key ...]", exists)
         .doc("Counts those of the keys that exist, one named twice as two.", "1.0.0", "O(N), N the number of keys")
         .only_looks()
@@ -61,22 +66,26 @@ pub const TABLE: &[Spec] = &[
         .doc("Lets a key expire after so many seconds.", "1.0.0", "O(1)")
         .arity(-3)
         .flags(FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Expiry),
     write("PEXPIRE", "key milliseconds [NX | XX | GT | LT]", expire::pexpire)
         .doc("Lets a key expire after so many milliseconds.", "2.6.0", "O(1)")
         .arity(-3)
         .flags(FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Expiry),
     write("EXPIREAT", "key unix-time-seconds [NX | XX | GT | LT]", expire::expireat)
         .doc("Lets a key expire at a time in seconds.", "1.2.0", "O(1)")
         .arity(-3)
         .flags(FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Expiry),
     write("PEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT]", expire::pexpireat)
         .doc("Lets a key expire at a time in milliseconds.", "2.6.0", "O(1)")
         .arity(-3)
         .flags(FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Expiry),
     read("TTL", "key", expire::ttl)
         .doc("Returns in how many seconds a key expires.", "1.0.0", "O(1)")
         .only_looks()
@@ -103,18 +112,23 @@ pub const TABLE: &[Spec] = &[
         .doc("Lets a key live until it is deleted.", "2.2.0", "O(1)")
         .arity(2)
         .flags(FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Expiry),
     write("RENAME", "key newkey", rename)
         .doc("Gives what a key holds another name, in place of whatever that named.", "1.0.0", "O(1)")
         .arity(3)
         .keys(TWO_KEYS)
-        .access(&[&["RW", "access", "delete"], &["OW", "update"]]),
+        .access(&[&["RW", "access", "delete"], &["OW", "update"]])
+        .events(Events::Renames)
+        .steps(Steps::Rename),
     write("RENAMENX", "key newkey", renamenx)
         .doc("Gives what a key holds another name unless that is taken.", "1.0.0", "O(1)")
         .arity(3)
         .flags(FAST)
         .keys(TWO_KEYS)
-        .access(&[&["RW", "access", "delete"], &["OW", "insert"]]),
+        .access(&[&["RW", "access", "delete"], &["OW", "insert"]])
+        .events(Events::Renames)
+        .steps(Steps::RenameIfAbsent),
     cluster("COPY", "source destination [DB destination-db] [REPLACE]", keyspace::copy)
         .reach(Reach::DatabasesFrom(3))
         .doc(
@@ -194,13 +208,16 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::Found(sort::keys))
         .access(&[&["RO", "access"], &["OW", "update"]])
         .categories(SORTED)
-        .reads_undeclared_keys(sort::reads_undeclared_keys),
+        .reads_undeclared_keys(sort::reads_undeclared_keys)
+        .events(Events::WritesList("sortstore"))
+        .steps(Steps::Sort),
     read("SORT_RO", SORT_RO_SYNTAX, sort::sort_ro)
         .doc("Returns the elements of a list, set or sorted set in order.", "7.0.0", SORTING)
         .arity(-2)
         .flags(Flags::MOVABLEKEYS)
         .categories(SORTED)
-        .reads_undeclared_keys(sort::reads_undeclared_keys),
+        .reads_undeclared_keys(sort::reads_undeclared_keys)
+        .steps(Steps::Sort),
     Spec::new("OBJECT", "", Group::Generic, Handler::Container)
         .doc("Tells how a value is kept.", "2.2.3", "Depends on the subcommand")
         .arity(-2)
@@ -210,7 +227,8 @@ pub const TABLE: &[Spec] = &[
         .doc("Waits until so many other replicas have what this connection wrote.", "3.0.0", "O(1)")
         .arity(3)
         .categories(CONNECTION)
-        .tips(TO_ALL),
+        .tips(TO_ALL)
+        .in_script(InScript::DoesNotWait(|| Reply::Int(0))),
     cluster("WAITAOF", "numlocal numreplicas timeout", keyspace::waitaof)
         .doc(
             "Waits until this node and so many other replicas have on disk what this connection wrote.",
@@ -220,7 +238,8 @@ pub const TABLE: &[Spec] = &[
         .arity(4)
         .flags(Flags::NOSCRIPT)
         .categories(CONNECTION)
-        .tips(TO_ALL),
+        .tips(TO_ALL)
+        .in_script(InScript::DoesNotWait(|| Reply::array([Reply::Int(0), Reply::Int(0)]))),
 ];
 
 const SORT_SYNTAX: &str = "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] \

@@ -6,8 +6,11 @@ mod search;
 use bytes::Bytes;
 
 use self::hash::Point;
+use super::core::across::Steps;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
+use super::core::handling::Mark;
+use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::zset::{Conditions, add, score};
 use crate::base::kind::Kind;
@@ -22,7 +25,9 @@ pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
         .doc("Adds places to a sorted set, or moves them.", "3.2.0", "O(N), N the number of places")
         .arity(-5)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Writes("zadd"))
+        .mark(Mark::MayAddNothing),
     read("GEOPOS", "key [member [member ...]]", geopos)
         .doc("Returns the longitudes and latitudes of places.", "3.2.0", "O(N), N the number of places")
         .arity(-2),
@@ -49,7 +54,9 @@ pub const TABLE: &[Spec] = &[
     .doc("Writes the places within a circle or a rectangle to a key.", "6.2.0", NEAR)
     .arity(-8)
     .keys(Keys::Range { first: 1, last: 2, step: 1 })
-    .access(&[&["OW", "update"], &["RO", "access"]]),
+    .access(&[&["OW", "update"], &["RO", "access"]])
+    .events(Events::Writes("geosearchstore"))
+    .steps(Steps::StorePlaces),
     write(
         "GEORADIUS",
         "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \
@@ -61,7 +68,9 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(search::keys_of_radius))
     .access(&[&["RO", "access"], &["OW", "update"]])
-    .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument"),
+    .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
+    .events(Events::Writes("georadiusstore"))
+    .steps(Steps::StorePlacesLast),
     write(
         "GEORADIUSBYMEMBER",
         "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] \
@@ -73,7 +82,9 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(search::keys_of_radius))
     .access(&[&["RO", "access"], &["OW", "update"]])
-    .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments"),
+    .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
+    .events(Events::Writes("georadiusstore"))
+    .steps(Steps::StorePlacesLast),
     read(
         "GEORADIUS_RO",
         "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \

@@ -3,41 +3,48 @@
 //! Fields that end by themselves: the HEXPIRE family of Redis 7.4, and HGETEX, HSETEX and HGETDEL of Redis 8.
 
 use bytes::Bytes;
+use smallvec::smallvec;
 
 use super::{read, text, write};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
+use crate::commands::core::notify::{EventNames, Events, growth};
 use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
 use crate::commands::string::kept;
 use crate::model::look::HeldKind;
-use crate::model::{Draft, Fault, Look, Ttl, View, Visible};
+use crate::model::{Became, Draft, Fault, Look, Ttl, View, Visible};
 use crate::resp::Reply;
 
 /// Commands of later versions of Redis than 7.2.
 pub const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
-        .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields"),
+        .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields")
+        .events(Events::Computed(expire_events)),
     ends("HPEXPIRE", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PX)
     })
-    .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields"),
+    .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .events(Events::Computed(expire_events)),
     ends("HEXPIREAT", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::EXAT)
     })
-    .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields"),
+    .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields")
+    .events(Events::Computed(expire_events)),
     ends("HPEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PXAT)
     })
-    .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields"),
+    .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .events(Events::Computed(expire_events)),
     write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
         .doc("Takes the end of fields of a hash away.", "7.4.0", "O(N), N the number of fields")
         .arity(-5)
         .flags(Flags::FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Edits("hpersist")),
     tells("HTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
         .doc("Returns in how many seconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
     tells("HPTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now)))
@@ -50,7 +57,8 @@ pub const LATER: &[Spec] = &[
         .doc("Returns fields of a hash and removes them.", "8.0.0", "O(N), N the number of fields")
         .arity(-5)
         .flags(Flags::FAST)
-        .access(&[&["RW", "access", "delete"]]),
+        .access(&[&["RW", "access", "delete"]])
+        .events(Events::Edits("hdel")),
     write(
         "HGETEX",
         "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] \
@@ -60,7 +68,8 @@ pub const LATER: &[Spec] = &[
     .doc("Returns fields of a hash and changes when they end.", "8.0.0", "O(N), N the number of fields")
     .arity(-5)
     .flags(Flags::FAST)
-    .access(&[&["RW", "access", "update"]]),
+    .access(&[&["RW", "access", "update"]])
+    .events(Events::Computed(getex_events)),
     write(
         "HSETEX",
         "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] \
@@ -70,7 +79,8 @@ pub const LATER: &[Spec] = &[
     .doc("Writes fields of a hash and says when they end.", "8.0.0", "O(N), N the number of fields")
     .arity(-6)
     .flags(Flags::DENYOOM.and(Flags::FAST))
-    .access(&[&["RW", "update"]]),
+    .access(&[&["RW", "update"]])
+    .events(Events::Computed(setex_events)),
 ];
 
 const fn ends(
@@ -364,4 +374,33 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
         };
     }
     Ok(Reply::Int(1))
+}
+
+/// An expiry in the past deletes the fields.
+fn expiry_event(became: &Became) -> &'static str {
+    if growth(became, Kind::Hash).is_lt() {
+        "hdel"
+    } else {
+        "hexpire"
+    }
+}
+
+fn expire_events(_: &Call, became: &Became, _: u64) -> EventNames {
+    smallvec![expiry_event(became)]
+}
+
+fn getex_events(call: &Call, became: &Became, _: u64) -> EventNames {
+    if call.arg(2).eq_ignore_ascii_case(b"PERSIST") {
+        smallvec!["hpersist"]
+    } else {
+        smallvec![expiry_event(became)]
+    }
+}
+
+fn setex_events(call: &Call, became: &Became, _: u64) -> EventNames {
+    if sets_end(call) {
+        smallvec!["hset", expiry_event(became)]
+    } else {
+        smallvec!["hset"]
+    }
 }

@@ -6,14 +6,13 @@ mod field_ttl;
 #[cfg(test)]
 mod tests;
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
+use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::syntax::ArgumentKind;
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, scan};
 use super::string::kept;
 use crate::base::kind::Kind;
@@ -33,7 +32,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Edits("hset")),
     write("HMSET", "key field value [field value ...]", hmset)
         .doc(
             "Writes fields of a hash; creates the key if need be.",
@@ -43,7 +43,8 @@ pub const TABLE: &[Spec] = &[
         .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
-        .deprecated("4.0.0", "`HSET` with multiple field-value pairs"),
+        .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
+        .events(Events::Edits("hset")),
     write("HSETNX", "key field value", hsetnx)
         .doc(
             "Writes a field of a hash unless it is there.",
@@ -52,7 +53,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "insert"]]),
+        .access(&[&["RW", "insert"]])
+        .events(Events::Edits("hset")),
     write("HDEL", "key field [field ...]", hdel)
         .doc(
             "Removes fields of a hash.",
@@ -61,7 +63,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::FAST)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("hdel")),
     write("HINCRBY", "key field increment", hincrby)
         .doc(
             "Adds to the integer in a field, 0 if there is none; concurrent ones all count.",
@@ -70,7 +73,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "access", "update"]]),
+        .access(&[&["RW", "access", "update"]])
+        .events(Events::Edits("hincrby")),
     write("HINCRBYFLOAT", "key field increment", hincrbyfloat)
         .doc(
             "Adds to the number in a field, 0 if there is none; concurrent ones become siblings.",
@@ -79,7 +83,9 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "access", "update"]]),
+        .access(&[&["RW", "access", "update"]])
+        .events(Events::Edits("hincrbyfloat"))
+        .argument_kinds(&[("increment", ArgumentKind::Double)]),
     read("HGET", "key field", hget)
         .doc("Returns a field of a hash.", "2.0.0", "O(1)")
         .arity(3)
@@ -165,26 +171,6 @@ const fn write(
     run: fn(&Call, &mut Draft) -> Answer,
 ) -> Spec {
     Spec::new(name, syntax, Group::Hash, Handler::Write(run)).keys(Keys::FIRST)
-}
-
-/// The events that a call on a hash is known by, where `longer` says how the number of fields changed.
-pub fn events(call: &Call, longer: Ordering) -> SmallVec<[&'static str; 2]> {
-    let ended = if longer == Ordering::Less {
-        "hdel"
-    } else {
-        "hexpire"
-    };
-    let one = |name| SmallVec::from_slice(&[name]);
-    match call.spec.name {
-        "HDEL" | "HGETDEL" => one("hdel"),
-        "HINCRBY" => one("hincrby"),
-        "HINCRBYFLOAT" => one("hincrbyfloat"),
-        "HPERSIST" => one("hpersist"),
-        "HGETEX" if call.arg(2).eq_ignore_ascii_case(b"PERSIST") => one("hpersist"),
-        "HEXPIRE" | "HPEXPIRE" | "HEXPIREAT" | "HPEXPIREAT" | "HGETEX" => one(ended),
-        "HSETEX" if field_ttl::sets_end(call) => SmallVec::from_slice(&["hset", ended]),
-        _ => one("hset"),
-    }
 }
 
 fn hset(call: &Call, draft: &mut Draft) -> Answer {

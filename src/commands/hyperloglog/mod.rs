@@ -9,8 +9,11 @@ mod registers;
 use bytes::Bytes;
 
 use self::registers::{Encoding, Invalid, Registers};
+use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
+use super::core::handling::Mark;
+use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::causality::Cell;
 use crate::model::{Draft, Ttl, View, Visible};
@@ -26,7 +29,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-2)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "insert"]]),
+        .access(&[&["RW", "insert"]])
+        .events(Events::Writes("pfadd")),
     Spec::new(
         "PFCOUNT",
         "key [key ...]",
@@ -39,7 +43,8 @@ pub const TABLE: &[Spec] = &[
         "O(N), N the number of keys",
     )
     .arity(-2)
-    .keys(Keys::ALL),
+    .keys(Keys::ALL)
+    .mark(Mark::CountsAsWrite),
     write("PFMERGE", "destkey [sourcekey [sourcekey ...]]", pfmerge)
         .doc(
             "Notes in one HyperLogLog what others have noted.",
@@ -49,7 +54,9 @@ pub const TABLE: &[Spec] = &[
         .arity(-2)
         .flags(Flags::DENYOOM)
         .keys(Keys::ALL)
-        .access(&[&["RW", "access", "insert"], &["RO", "access"]]),
+        .access(&[&["RW", "access", "insert"], &["RO", "access"]])
+        .events(Events::Writes("pfadd"))
+        .steps(Steps::MergeCounts),
     write("PFDEBUG", "subcommand key", pfdebug)
         .doc("Shows how a HyperLogLog is kept.", "2.8.9", "N/A")
         .arity(3)
@@ -60,7 +67,8 @@ pub const TABLE: &[Spec] = &[
             step: 1,
         })
         .access(&[&["RW", "access"]])
-        .internal(),
+        .internal()
+        .events(Events::Writes("pfdebug")),
 ];
 
 const fn write(

@@ -7,8 +7,10 @@ use super::push_pop::{
 };
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::base::kind::Kind;
+use crate::commands::core::across::Steps;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
+use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Flags, Keys, Spec};
 use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
@@ -26,7 +28,9 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
-    .waits(FOR_ANY);
+    .waits(FOR_ANY)
+    .events(Events::Edits("lpop"))
+    .steps(Steps::FirstOf);
 
 pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .doc(
@@ -38,7 +42,9 @@ pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
-    .waits(FOR_ANY);
+    .waits(FOR_ANY)
+    .events(Events::Edits("rpop"))
+    .steps(Steps::FirstOf);
 
 pub(super) const BLMPOP: Spec = write(
     "BLMPOP",
@@ -69,7 +75,9 @@ pub(super) const BLMPOP: Spec = write(
             [Bytes::from_static(b"1"), call.arg(at).clone()],
         )
     },
-});
+})
+.events(Events::Computed(super::mpop_events))
+.steps(Steps::FirstOf);
 
 pub(super) const BLMOVE: Spec = write(
     "BLMOVE",
@@ -85,7 +93,9 @@ pub(super) const BLMOVE: Spec = write(
 .flags(WAITS.and(Flags::DENYOOM))
 .keys(TWO)
 .access(MOVES)
-.waits(FOR_SOURCE);
+.waits(FOR_SOURCE)
+.events(Events::Computed(super::move_events))
+.steps(Steps::MoveElement);
 
 pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", brpoplpush)
     .doc(
@@ -98,7 +108,9 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
     .keys(TWO)
     .access(MOVES)
     .deprecated("6.2.0", "`BLMOVE` with the `RIGHT` and `LEFT` arguments")
-    .waits(FOR_SOURCE);
+    .waits(FOR_SOURCE)
+    .events(Events::Computed(super::move_events))
+    .steps(Steps::MoveElement);
 
 const PER_KEY: &str = "O(N), N the number of keys";
 const ALL_BUT_TIMEOUT: Keys = Keys::Range {

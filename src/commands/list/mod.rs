@@ -13,12 +13,15 @@ mod walk;
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
+use smallvec::smallvec;
 
+use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, SYNTAX};
+use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
-use crate::model::{Draft, View};
+use crate::base::kind::Kind;
+use crate::model::{Became, Draft, View};
 
 pub use blocking::counted_keys_after_timeout;
 pub use inner::{at_index, replace};
@@ -35,7 +38,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(INSERTS),
+        .access(INSERTS)
+        .events(Events::Edits("lpush")),
     write("RPUSH", "key element [element ...]", push_pop::rpush)
         .doc(
             "Puts elements behind a list; creates the key if need be.",
@@ -44,7 +48,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(INSERTS),
+        .access(INSERTS)
+        .events(Events::Edits("rpush")),
     write("LPUSHX", "key element [element ...]", push_pop::lpushx)
         .doc(
             "Puts elements before a list that is there.",
@@ -53,7 +58,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(INSERTS),
+        .access(INSERTS)
+        .events(Events::Edits("lpush")),
     write("RPUSHX", "key element [element ...]", push_pop::rpushx)
         .doc(
             "Puts elements behind a list that is there.",
@@ -62,7 +68,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(INSERTS),
+        .access(INSERTS)
+        .events(Events::Edits("rpush")),
     write("LPOP", "key [count]", push_pop::lpop)
         .doc(
             "Removes the first elements of a list and returns them.",
@@ -71,7 +78,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-2)
         .flags(Flags::FAST)
-        .access(TAKES),
+        .access(TAKES)
+        .events(Events::Edits("lpop")),
     write("RPOP", "key [count]", push_pop::rpop)
         .doc(
             "Removes the last elements of a list and returns them.",
@@ -80,7 +88,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-2)
         .flags(Flags::FAST)
-        .access(TAKES),
+        .access(TAKES)
+        .events(Events::Edits("rpop")),
     write(
         "LMPOP",
         "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
@@ -95,7 +104,9 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(push_pop::counted_keys))
     .access(TAKES)
-    .waits(blocking::NEVER),
+    .waits(blocking::NEVER)
+    .events(Events::Computed(mpop_events))
+    .steps(Steps::FirstOf),
     write(
         "LMOVE",
         "source destination <LEFT | RIGHT> <LEFT | RIGHT>",
@@ -109,7 +120,9 @@ pub const TABLE: &[Spec] = &[
     .arity(5)
     .flags(Flags::DENYOOM)
     .keys(TWO)
-    .access(MOVES),
+    .access(MOVES)
+    .events(Events::Computed(move_events))
+    .steps(Steps::MoveElement),
     write("RPOPLPUSH", "source destination", push_pop::rpoplpush)
         .doc(
             "Moves the last element of a list to the beginning of another.",
@@ -120,7 +133,9 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM)
         .keys(TWO)
         .access(MOVES)
-        .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments"),
+        .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
+        .events(Events::Computed(move_events))
+        .steps(Steps::MoveElement),
     read("LLEN", "key", inner::llen)
         .doc("Returns the number of elements of a list.", "1.0.0", "O(1)")
         .arity(2)
@@ -159,7 +174,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(4)
         .flags(Flags::DENYOOM)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Edits("lset")),
     write(
         "LINSERT",
         "key <BEFORE | AFTER> pivot element",
@@ -172,7 +188,8 @@ pub const TABLE: &[Spec] = &[
     )
     .arity(5)
     .flags(Flags::DENYOOM)
-    .access(INSERTS),
+    .access(INSERTS)
+    .events(Events::Edits("linsert")),
     write("LREM", "key count element", inner::lrem)
         .doc(
             "Removes elements of a list that equal one.",
@@ -180,7 +197,8 @@ pub const TABLE: &[Spec] = &[
             "O(N), N the number of elements looked at",
         )
         .arity(4)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("lrem")),
     write("LTRIM", "key start stop", inner::ltrim)
         .doc(
             "Removes all of a list but what lies from one index to another.",
@@ -188,7 +206,8 @@ pub const TABLE: &[Spec] = &[
             "O(N), N the number removed",
         )
         .arity(4)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("ltrim")),
     blocking::BLPOP,
     blocking::BRPOP,
     blocking::BLMPOP,
@@ -227,35 +246,27 @@ const fn write(
 /// How Redis would keep a list.
 pub const ENCODING: &str = "quicklist";
 
-/// What Redis calls what a command did to a list that is longer than before, shorter, or as long.
-pub fn events(call: &Call, longer: Ordering) -> SmallVec<[&'static str; 2]> {
-    let pushed = |end| if end == End::Left { "lpush" } else { "rpush" };
-    let popped = |end| if end == End::Left { "lpop" } else { "rpop" };
-    let one = |name| SmallVec::from_slice(&[name]);
-    match call.spec.name {
-        "LPUSH" | "LPUSHX" => one("lpush"),
-        "RPUSH" | "RPUSHX" => one("rpush"),
-        "LPOP" | "BLPOP" => one("lpop"),
-        "RPOP" | "BRPOP" => one("rpop"),
-        "LSET" => one("lset"),
-        "LREM" => one("lrem"),
-        "LTRIM" => one("ltrim"),
-        "LINSERT" => one("linsert"),
-        "LMPOP" | "BLMPOP" => {
-            let behind_keys = call
-                .spec
-                .keys
-                .positions(call.args)
-                .last()
-                .map_or(0, |last| last + 1);
-            one(popped(end_of(call.arg(behind_keys)).unwrap_or(End::Left)))
-        }
-        _ => match (ends_moved(call), longer) {
-            (Ok((_, to)), Ordering::Greater) => one(pushed(to)),
-            (Ok((from, _)), Ordering::Less) => one(popped(from)),
-            (Ok((from, to)), Ordering::Equal) => SmallVec::from_slice(&[pushed(to), popped(from)]),
-            (Err(_), _) => SmallVec::new(),
-        },
+fn pop_event(end: End) -> &'static str {
+    if end == End::Left { "lpop" } else { "rpop" }
+}
+
+fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
+    let keys = call.spec.keys.positions(call.args);
+    let behind_keys = keys.last().map_or(0, |last| last + 1);
+    let end = end_of(call.arg(behind_keys)).unwrap_or(End::Left);
+    smallvec![pop_event(end)]
+}
+
+/// The target of a move grows, its source shrinks, and a list that is both keeps its length.
+pub(super) fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
+    let Ok((from, to)) = ends_moved(call) else {
+        return EventNames::new();
+    };
+    let pushed = if to == End::Left { "lpush" } else { "rpush" };
+    match growth(became, Kind::List) {
+        Ordering::Greater => smallvec![pushed],
+        Ordering::Less => smallvec![pop_event(from)],
+        Ordering::Equal => smallvec![pushed, pop_event(from)],
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, misused};
+use crate::commands::core::handling::{Mark, Secrets};
 use crate::commands::core::host::{AclCommand, Host};
 use crate::commands::core::session::{DEFAULT_USER, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, Spec};
@@ -55,7 +56,9 @@ pub static TABLE: &[Spec] = &[
         "6.0.0",
         "O(N). Where N is the number of password, command and pattern rules that the user has.",
     ),
-    help::spec("ACL", Group::Server, "6.0.0"),
+    help::spec("ACL", Group::Server, "6.0.0")
+        .mark(Mark::AboutUsers)
+        .secrets(Secrets::From(2)),
     sub("LIST", "", |call, session, host| {
         host.acl(AclCommand::List, call, session)
     })
@@ -122,6 +125,8 @@ const fn sub(
 const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("ACL")
+        .mark(Mark::AboutUsers)
+        .secrets(Secrets::From(2))
         .arity(2)
         .flags(Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE))
 }

@@ -9,6 +9,7 @@ use super::{client_kill, client_list};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, misused};
+use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{Notices, ReplyMode, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, Spec};
@@ -66,7 +67,8 @@ pub static TABLE: &[Spec] = &[
         "Makes commands on this node wait for some milliseconds.",
         "3.0.0",
         "O(1)",
-    ),
+    )
+    .mark(Mark::Pauses),
     sub("REPLY", "<ON | OFF | SKIP>", Handler::Session(reply)).arity(3).doc(
         "Chooses which commands are answered.",
         "3.2.0",

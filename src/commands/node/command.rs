@@ -2,6 +2,7 @@
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{CommandQuery, Host};
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Group, Handler, Spec};
@@ -45,7 +46,9 @@ pub static TABLE: &[Spec] = &[
         "7.0.0",
         "O(N) where N is the number of arguments to the command",
     ),
-    help::spec("COMMAND", Group::Server, "5.0.0").categories(CONNECTION),
+    help::spec("COMMAND", Group::Server, "5.0.0")
+        .categories(CONNECTION)
+        .mark(Mark::WhileStarting),
     sub(
         "INFO",
         "[command-name [command-name ...]]",
@@ -81,6 +84,7 @@ const fn sub(
 ) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("COMMAND")
+        .mark(Mark::WhileStarting)
         .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE))
         .categories(CONNECTION)

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
+use crate::commands::core::handling::Secrets;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Group, Handler, Spec};
@@ -35,7 +36,8 @@ pub static TABLE: &[Spec] = &[
             "2.0.0",
             "O(N) when N is the number of configuration parameters provided",
         )
-        .tips(ALL_NODES),
+        .tips(ALL_NODES)
+        .secrets(Secrets::SettingValues),
 ];
 
 const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];

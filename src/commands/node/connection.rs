@@ -9,6 +9,7 @@ use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::commands::core::handling::{InMulti, InScript, Mark, Secrets};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, DEFAULT_USER, Protocol, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
@@ -28,7 +29,9 @@ pub static TABLE: &[Spec] = &[
         "O(N) where N is the number of passwords defined for the user",
     )
     .arity(-2)
-    .flags(HANDSHAKE),
+    .flags(HANDSHAKE)
+    .mark(Mark::Authenticates)
+    .secrets(Secrets::From(1)),
     Spec::new("CLIENT", "", Group::Connection, Handler::Container)
         .doc(
             "A container for commands about client connections.",
@@ -41,7 +44,8 @@ pub static TABLE: &[Spec] = &[
     Spec::new("ECHO", "message", Group::Connection, Handler::Node(echo))
         .doc("Returns what it is given.", "1.0.0", "O(1)")
         .arity(2)
-        .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST)),
+        .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
+        .in_script(InScript::Echoes),
     Spec::new(
         "HELLO",
         "[protover [AUTH username password] [SETNAME clientname]]",
@@ -54,17 +58,22 @@ pub static TABLE: &[Spec] = &[
         "O(1)",
     )
     .arity(-1)
-    .flags(HANDSHAKE),
+    .flags(HANDSHAKE)
+    .secrets(Secrets::BehindAuth),
     Spec::new("PING", "[message]", Group::Connection, Handler::Node(ping))
         .doc("Returns PONG, or what it is given.", "1.0.0", "O(1)")
         .arity(-1)
         .flags(Flags::FAST)
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .mark(Mark::WhileSubscribed)
+        .in_script(InScript::Echoes),
     Spec::new("QUIT", "", Group::Connection, Handler::Session(quit))
         .doc("Ends the connection.", "1.0.0", "O(1)")
         .arity(-1)
         .flags(HANDSHAKE)
-        .deprecated("7.2.0", "just closing the connection"),
+        .deprecated("7.2.0", "just closing the connection")
+        .in_multi(InMulti::AtOnce)
+        .mark(Mark::WhileSubscribed),
     Spec::new("RESET", "", Group::Connection, Handler::Session(reset))
         .doc(
             "Makes the connection as it was when it began.",
@@ -72,7 +81,10 @@ pub static TABLE: &[Spec] = &[
             "O(1)",
         )
         .arity(1)
-        .flags(HANDSHAKE),
+        .flags(HANDSHAKE)
+        .in_multi(InMulti::AtOnce)
+        .mark(Mark::WhileSubscribed)
+        .mark(Mark::Resets),
     Spec::new(
         "SELECT",
         "index",
@@ -82,7 +94,9 @@ pub static TABLE: &[Spec] = &[
     .reach(Reach::DatabasesFrom(1))
     .doc("Chooses the connection's database.", "1.0.0", "O(1)")
     .arity(2)
-    .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST)),
+    .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
+    .mark(Mark::SelectsDb)
+    .in_script(InScript::Selects),
 ];
 
 /// Flags of what must run before AUTH, whatever the state of the node.

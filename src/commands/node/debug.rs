@@ -8,6 +8,7 @@ use super::memory;
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY};
+use crate::commands::core::handling::Mark;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
@@ -24,7 +25,7 @@ pub static TABLE: &[Spec] = &[
         "1.0.0",
         "O(1)",
     ),
-    help::spec("DEBUG", Group::Server, "1.0.0"),
+    help::spec("DEBUG", Group::Server, "1.0.0").mark(Mark::Debugs),
     sub("OBJECT", "key", Handler::Read(describe))
         .keys(Keys::Range {
             first: 2,
@@ -58,6 +59,7 @@ pub static TABLE: &[Spec] = &[
 const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("DEBUG")
+        .mark(Mark::Debugs)
         .arity(3)
         .flags(
             Flags::ADMIN
@@ -102,9 +104,10 @@ pub(super) fn not_allowed(command: &str, option: &str) -> CommandError {
 /// # Errors
 /// Redis' own for one that `enable-debug-command` does not allow.
 pub fn admits(spec: &Spec, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
-    match spec.container {
-        "DEBUG" => check_allowed("DEBUG", "enable-debug-command", session, host),
-        _ => Ok(()),
+    if spec.has(Mark::Debugs) {
+        check_allowed("DEBUG", "enable-debug-command", session, host)
+    } else {
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 pub use crate::commands::core::requests::{Listening, News};
 use crate::commands::core::session::{Session, Subscription};
@@ -32,7 +33,9 @@ pub static TABLE: &[Spec] = &[
              subscribed patterns (by any client).",
         )
         .arity(3)
-        .flags(SENDS).reach(Reach::Channel),
+        .flags(SENDS).reach(Reach::Channel)
+        .mark(Mark::CountsAsWrite)
+        .in_script(InScript::Publishes),
     Spec::new("PUBSUB", "", Group::PubSub, Handler::Container)
         .doc("A container for commands about subscriptions.", "2.8.0", "Depends on subcommand.")
         .arity(-2)
@@ -52,7 +55,9 @@ pub static TABLE: &[Spec] = &[
         .arity(3)
         .flags(SENDS).reach(Reach::Channel)
         .keys(Keys::FIRST)
-        .access(NO_KEY),
+        .access(NO_KEY)
+        .mark(Mark::CountsAsWrite)
+        .in_script(InScript::PublishesToShard),
     subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Handler::Session(subscribe_shards)).reach(Reach::Channels)
         .arity(-2)
         .keys(Keys::ALL)

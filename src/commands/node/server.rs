@@ -9,6 +9,7 @@ use super::info::{self, OWN_VERSION, REDIS_VERSION};
 use super::{command, config, debug, follow, latency, memory, slowlog};
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
+use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ReplyMode, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
@@ -30,7 +31,8 @@ pub static TABLE: &[Spec] = &[
         .flags(ANYTIME)
         .tips(&["nondeterministic_output_order"])
         .categories(&["connection"])
-        .children(command::TABLE),
+        .children(command::TABLE)
+        .mark(Mark::WhileStarting),
     container("CONFIG", "A container for commands about settings.", "2.0.0", config::TABLE),
     container("DEBUG", "A container for commands that tests of servers and libraries need.", "1.0.0", debug::TABLE)
         .flags(ADMINS.and(ANYTIME))
@@ -44,7 +46,8 @@ pub static TABLE: &[Spec] = &[
         .doc("Describes this node and what it did.", "1.0.0", "O(1)")
         .flags(ANYTIME)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .categories(&["dangerous"]),
+        .categories(&["dangerous"])
+        .mark(Mark::WhileStarting),
     node("LASTSAVE", "", last_save)
         .doc("Returns when all data was last known to be on disk.", "1.0.0", "O(1)")
         .flags(ANYTIME.and(Flags::FAST))
@@ -92,7 +95,8 @@ pub static TABLE: &[Spec] = &[
             "1.0.0",
             "O(N) when saving, where N is the total number of keys in all databases when saving data, otherwise O(1)",
         )
-        .flags(ADMINS.and(ANYTIME).and(Flags::NO_MULTI).and(Flags::ALLOW_BUSY)),
+        .flags(ADMINS.and(ANYTIME).and(Flags::NO_MULTI).and(Flags::ALLOW_BUSY))
+        .mark(Mark::StopsNode),
     node("SLAVEOF", "<host port | NO ONE>", replica_of)
         .arity(3)
         .doc("The former name of REPLICAOF.", "1.0.0", "O(1)")
@@ -106,7 +110,9 @@ pub static TABLE: &[Spec] = &[
     node("TIME", "", time)
         .doc("Returns the node's wall time: seconds and microseconds.", "2.6.0", "O(1)")
         .flags(ANYTIME.and(Flags::FAST))
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .mark(Mark::WhileStarting)
+        .in_script(InScript::Time),
 ];
 
 static MODULE: &[Spec] = &[

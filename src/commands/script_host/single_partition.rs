@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
+use crate::commands::core::handling::InScript;
 use crate::commands::core::spec::Handler;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError};
@@ -19,7 +20,7 @@ use crate::lua::{self, Called, Overseer, Program, ScriptHost};
 use crate::model::{Draft, Fault};
 use crate::resp::{Arguments, Reply};
 
-use super::verify::{Caller, may_call, news_of, unwaited, verify};
+use super::verify::{Caller, may_call, verify};
 
 /// Who looks on while a script runs.
 pub struct Around<'a> {
@@ -129,27 +130,30 @@ impl SinglePartitionRun<'_, '_, '_> {
 
     /// What needs no rows, and no more of the node than is known here.
     fn plain(&mut self, call: &Call) -> Option<Reply> {
-        if let Some(news) = news_of(call) {
-            return Some(Reply::Int((self.around.publish)(news) as i64));
-        }
-        if let Some(reply) = unwaited(call.spec) {
-            return Some(reply);
-        }
-        match (call.spec.container, call.spec.name) {
-            ("", "PING") if call.args.len() == 1 => Some(Reply::status("PONG")),
-            ("", "PING" | "ECHO") => Some(Reply::Bulk(call.arg(1).clone())),
+        match call.spec.in_script {
+            InScript::Publishes | InScript::PublishesToShard => {
+                let news = News {
+                    shard: matches!(call.spec.in_script, InScript::PublishesToShard),
+                    channel: call.arg(1).clone(),
+                    message: call.arg(2).clone(),
+                };
+                Some(Reply::Int((self.around.publish)(news) as i64))
+            }
+            InScript::DoesNotWait(reply) => Some(reply()),
+            InScript::Echoes if call.args.len() == 1 => Some(Reply::status("PONG")),
+            InScript::Echoes => Some(Reply::Bulk(call.arg(1).clone())),
             // Time stands still while a script runs.
-            ("", "TIME") => {
+            InScript::Time => {
                 let now = self.draft.now();
                 Some(Reply::array(
                     [now / 1000, now % 1000 * 1000].map(|part| Reply::bulk(part.to_string())),
                 ))
             }
-            ("", "SELECT") => {
+            InScript::Selects => {
                 let chosen = parse_i64(call.arg(1)).and_then(|db| u8::try_from(db).ok());
                 (chosen.map(Db) == Some(self.draft.db())).then(Reply::ok)
             }
-            _ => None,
+            InScript::Runs | InScript::RefusesBlock => None,
         }
     }
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::base::id::Db;
 use crate::commands::acl::Denial;
+use crate::commands::core::handling::InScript;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::{Call, Prefixed, Session, lookup, resolve};
@@ -59,9 +60,7 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
             "ERR {name} command is not allowed with BLOCK option from scripts"
         )));
     }
-    let writes =
-        spec.flags.has(Flags::WRITE) || matches!(spec.name, "PUBLISH" | "SPUBLISH" | "PFCOUNT");
-    if read_only && writes {
+    if read_only && spec.counts_as_write() {
         return Err(Reply::error(
             "ERR Write commands are not allowed from read-only scripts.",
         ));
@@ -82,7 +81,7 @@ pub fn forbidden(permissions: Permissions, read_only: bool, mode: ClientMode) ->
 
 /// Whether it asks for entries that are still to come. Other commands that wait just do not, in a script.
 fn waits(spec: &Spec, args: &[Bytes]) -> bool {
-    if !matches!(spec.name, "XREAD" | "XREADGROUP") {
+    if !matches!(spec.in_script, InScript::RefusesBlock) {
         return false;
     }
     let mut at = 1;
@@ -101,9 +100,8 @@ fn waits(spec: &Spec, args: &[Bytes]) -> bool {
 /// What commands answer in a script that wait for others to have a write: it does not wait, and nobody has what it wrote
 /// before it has ended.
 pub fn unwaited(spec: &Spec) -> Option<Reply> {
-    match (spec.container, spec.name) {
-        ("", "WAIT") => Some(Reply::Int(0)),
-        ("", "WAITAOF") => Some(Reply::array([Reply::Int(0), Reply::Int(0)])),
+    match spec.in_script {
+        InScript::DoesNotWait(reply) => Some(reply()),
         _ => None,
     }
 }
@@ -115,18 +113,4 @@ pub fn may_call(session: Option<&Session>, args: &[Bytes], db: Db) -> Option<boo
         args,
     };
     Some(session.is_none_or(|session| session.may(&call, db).is_ok()))
-}
-
-/// The message that a command sends to subscribers, if that is what it does.
-pub fn news_of(call: &Call) -> Option<crate::commands::node::pubsub::News> {
-    let shard = match call.spec.name {
-        "PUBLISH" => false,
-        "SPUBLISH" => true,
-        _ => return None,
-    };
-    Some(crate::commands::node::pubsub::News {
-        shard,
-        channel: call.arg(1).clone(),
-        message: call.arg(2).clone(),
-    })
 }

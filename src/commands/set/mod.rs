@@ -7,15 +7,19 @@
 mod algebra;
 
 use bytes::Bytes;
+use smallvec::smallvec;
 
+use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX};
+use super::core::handling::Mark;
+use super::core::notify::{EventNames, Events, growth};
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, positive, scan};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::model::look::{HeldKind, PAGE, Span};
-use crate::model::{Draft, Element, Fault, Look, Ttl, View};
+use crate::model::{Became, Draft, Element, Fault, Look, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub use algebra::{Operation, combine, replace};
@@ -30,7 +34,9 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "insert"]]),
+        .access(&[&["RW", "insert"]])
+        .events(Events::Edits("sadd"))
+        .mark(Mark::MayAddNothing),
     write("SREM", "key member [member ...]", srem)
         .doc(
             "Removes members from a set.",
@@ -39,13 +45,17 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-3)
         .flags(Flags::FAST)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("srem")),
     write("SMOVE", "source destination member", smove)
         .doc("Moves a member from one set to another.", "1.0.0", "O(1)")
         .arity(4)
         .flags(Flags::FAST)
         .keys(TWO)
-        .access(&[&["RW", "access", "delete"], &["RW", "insert"]]),
+        .access(&[&["RW", "access", "delete"], &["RW", "insert"]])
+        .events(Events::Computed(move_events))
+        .mark(Mark::MayAddNothing)
+        .steps(Steps::MoveMember),
     write("SPOP", "key [count]", spop)
         .doc(
             "Removes members at random and returns them.",
@@ -55,7 +65,8 @@ pub const TABLE: &[Spec] = &[
         .arity(-2)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .events(Events::Edits("spop")),
     read("SISMEMBER", "key member", sismember)
         .doc("Says whether a set has a member.", "1.0.0", "O(1)")
         .arity(3)
@@ -134,7 +145,9 @@ pub const TABLE: &[Spec] = &[
     .arity(-3)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
-    .access(&[&["RW", "update"], &["RO", "access"]]),
+    .access(&[&["RW", "update"], &["RO", "access"]])
+    .events(Events::Writes("sinterstore"))
+    .steps(Steps::StoreSet(Operation::Inter)),
     read("SUNION", "key [key ...]", algebra::sunion)
         .doc(
             "Returns the members that any of several sets has.",
@@ -157,7 +170,9 @@ pub const TABLE: &[Spec] = &[
     .arity(-3)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
-    .access(STORES),
+    .access(STORES)
+    .events(Events::Writes("sunionstore"))
+    .steps(Steps::StoreSet(Operation::Union)),
     read("SDIFF", "key [key ...]", algebra::sdiff)
         .doc(
             "Returns the members of a set that no other of several has.",
@@ -180,7 +195,9 @@ pub const TABLE: &[Spec] = &[
     .arity(-3)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
-    .access(STORES),
+    .access(STORES)
+    .events(Events::Writes("sdiffstore"))
+    .steps(Steps::StoreSet(Operation::Diff)),
 ];
 
 const TWO: Keys = Keys::Range {
@@ -364,4 +381,12 @@ fn members_from(
     from: &[u8],
 ) -> Result<(Vec<Element>, Option<Bytes>), Fault> {
     look.page(key, held, Span { from, to: None }, PAGE)
+}
+
+fn move_events(_: &Call, became: &Became, _: u64) -> EventNames {
+    if growth(became, Kind::Set).is_gt() {
+        smallvec!["sadd"]
+    } else {
+        smallvec!["srem"]
+    }
 }

@@ -18,11 +18,15 @@ mod read;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
+use smallvec::smallvec;
 
+use super::core::across::Steps;
 use super::core::call::{Call, int};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
+use super::core::handling::{InScript, Mark};
+use super::core::notify::{EventNames, Events};
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::syntax::ArgumentKind;
 use super::elements::READ_AT_ONCE;
 use super::help::spec as help;
 use crate::base::kind::{Kind, Tag};
@@ -47,22 +51,27 @@ pub const TABLE: &[Spec] = &[
     .arity(-5)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
-    .tips(&["nondeterministic_output"]),
+    .tips(&["nondeterministic_output"])
+    .events(Events::Computed(add_events)),
     write("XTRIM", "key <<MAXLEN | MINID> [= | ~] threshold [LIMIT count]>", add::xtrim)
         .doc("Removes entries from the front of a stream.", "5.0.0", "O(N), N the number of entries removed")
         .arity(-4)
         .access(&[&["RW", "delete"]])
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .events(Events::Edits("xtrim")),
     write("XDEL", "key id [id ...]", xdel)
         .doc("Removes entries from a stream.", "5.0.0", "O(N), N the number of entries")
         .arity(-3)
         .flags(Flags::FAST)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("xdel")),
     write("XSETID", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", xsetid)
         .doc("Sets the last id of a stream.", "5.0.0", "O(1)")
         .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Edits("xsetid"))
+        .mark(Mark::Bookkeeping),
     read("XLEN", "key", xlen)
         .doc("Returns the number of entries of a stream.", "5.0.0", "O(1)")
         .arity(2)
@@ -79,7 +88,9 @@ pub const TABLE: &[Spec] = &[
         .arity(-4)
         .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
         .keys(Keys::Found(read::keys))
-        .waits(read::FOR_ENTRIES),
+        .waits(read::FOR_ENTRIES)
+        .steps(Steps::ReadStreams)
+        .in_script(InScript::RefusesBlock),
     write(
         "XREADGROUP",
         "<GROUP group consumer> [COUNT count] [BLOCK milliseconds] [NOACK] <STREAMS key [key ...] id [id ...]>",
@@ -94,12 +105,18 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
     .keys(Keys::Found(read::keys))
     .access(&[&["RO", "access"]])
-    .waits(&read::FOR_ANYTHING),
+    .waits(&read::FOR_ANYTHING)
+    .events(Events::Computed(consumer_events))
+    .mark(Mark::Bookkeeping)
+    .steps(Steps::ReadStreams)
+    .in_script(InScript::RefusesBlock),
     write("XACK", "key group id [id ...]", pending::xack)
         .doc("Acknowledges entries that were delivered to a group.", "5.0.0", "O(N), N the number of ids")
         .arity(-4)
         .flags(Flags::FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Computed(no_events))
+        .mark(Mark::Bookkeeping),
     read("XPENDING", "key group [[IDLE min-idle-time] start end count [consumer]]", pending::xpending)
         .doc(
             "Returns what was delivered to a group and not acknowledged.",
@@ -107,7 +124,8 @@ pub const TABLE: &[Spec] = &[
             "O(N), N the number of entries returned; for the summary, of all that are pending",
         )
         .arity(-3)
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .argument_kinds(&[("min-idle-time", ArgumentKind::Integer)]),
     write(
         "XCLAIM",
         "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] \
@@ -118,13 +136,17 @@ pub const TABLE: &[Spec] = &[
     .arity(-6)
     .flags(Flags::FAST)
     .access(&[&["RW", "update"]])
-    .tips(&["nondeterministic_output"]),
+    .tips(&["nondeterministic_output"])
+    .events(Events::Computed(consumer_events))
+    .mark(Mark::Bookkeeping),
     write("XAUTOCLAIM", "key group consumer min-idle-time start [COUNT count] [JUSTID]", pending::xautoclaim)
         .doc("The same for whatever has been pending for so long, a part at a time.", "6.2.0", "O(1) if COUNT is small")
         .arity(-6)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .events(Events::Computed(consumer_events))
+        .mark(Mark::Bookkeeping),
     container("XGROUP", GROUPS).doc("Changes consumer groups.", "5.0.0", "Depends on the subcommand"),
     container("XINFO", INFO).doc("Tells of streams and their groups.", "5.0.0", "Depends on the subcommand"),
 ];
@@ -140,7 +162,9 @@ const GROUPS: &[Spec] = &[
     .arity(-5)
     .flags(Flags::DENYOOM)
     .keys(SECOND)
-    .access(&[&["RW", "insert"]]),
+    .access(&[&["RW", "insert"]])
+    .events(Events::Edits("xgroup-create"))
+    .mark(Mark::Bookkeeping),
     write(
         "CREATECONSUMER",
         "key group consumer",
@@ -151,7 +175,9 @@ const GROUPS: &[Spec] = &[
     .arity(5)
     .flags(Flags::DENYOOM)
     .keys(SECOND)
-    .access(&[&["RW", "insert"]]),
+    .access(&[&["RW", "insert"]])
+    .events(Events::Edits("xgroup-createconsumer"))
+    .mark(Mark::Bookkeeping),
     write("DELCONSUMER", "key group consumer", groups::delete_consumer)
         .of("XGROUP")
         .doc(
@@ -161,7 +187,9 @@ const GROUPS: &[Spec] = &[
         )
         .arity(5)
         .keys(SECOND)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("xgroup-delconsumer"))
+        .mark(Mark::Bookkeeping),
     write("DESTROY", "key group", groups::destroy)
         .of("XGROUP")
         .doc(
@@ -171,7 +199,9 @@ const GROUPS: &[Spec] = &[
         )
         .arity(4)
         .keys(SECOND)
-        .access(&[&["RW", "delete"]]),
+        .access(&[&["RW", "delete"]])
+        .events(Events::Edits("xgroup-destroy"))
+        .mark(Mark::Bookkeeping),
     help("XGROUP", Group::Stream, "5.0.0"),
     write(
         "SETID",
@@ -182,7 +212,9 @@ const GROUPS: &[Spec] = &[
     .doc("Sets the id that a group was last given.", "5.0.0", "O(1)")
     .arity(-5)
     .keys(SECOND)
-    .access(&[&["RW", "update"]]),
+    .access(&[&["RW", "update"]])
+    .events(Events::Edits("xgroup-setid"))
+    .mark(Mark::Bookkeeping),
 ];
 
 const INFO: &[Spec] = &[
@@ -246,24 +278,25 @@ const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
         .categories(&[])
 }
 
-/// The events that a call on a stream is known by. What a group is given and acknowledges is none to those who listen; that it
-/// has a consumer more is.
-pub fn events(call: &Call, became: &Became, now: u64) -> SmallVec<[&'static str; 2]> {
-    let trimmed = || became.count(now, false, |tag, _| tag == Kind::Stream.tag()) > 0;
-    match call.spec.name {
-        "XREADGROUP" | "XCLAIM" | "XAUTOCLAIM" => {
-            let consumers = became.count(now, true, |tag, name| {
-                tag == Tag::STREAM_SIDE && group::is_consumer(name)
-            });
-            SmallVec::from_elem("xgroup-createconsumer", consumers)
-        }
-        "XADD" if trimmed() => SmallVec::from_slice(&["xadd", "xtrim"]),
-        "XADD" => SmallVec::from_slice(&["xadd"]),
-        "XDEL" => SmallVec::from_slice(&["xdel"]),
-        "XTRIM" => SmallVec::from_slice(&["xtrim"]),
-        "XSETID" => SmallVec::from_slice(&["xsetid"]),
-        _ => SmallVec::new(),
+fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
+    let trimmed = became.count(now, false, |tag, _| tag == Kind::Stream.tag());
+    if trimmed > 0 {
+        smallvec!["xadd", "xtrim"]
+    } else {
+        smallvec!["xadd"]
     }
+}
+
+/// Deliveries to a group are no events; each new consumer is one.
+fn consumer_events(_: &Call, became: &Became, now: u64) -> EventNames {
+    let consumers = became.count(now, true, |tag, name| {
+        tag == Tag::STREAM_SIDE && group::is_consumer(name)
+    });
+    EventNames::from_elem("xgroup-createconsumer", consumers)
+}
+
+fn no_events(_: &Call, _: &Became, _: u64) -> EventNames {
+    EventNames::new()
 }
 
 fn signed(count: u64) -> i64 {

@@ -9,9 +9,12 @@ mod set;
 
 use bytes::Bytes;
 
+use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
+use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, Keys, Spec};
+use super::core::syntax::ArgumentKind;
 use crate::base::num::add_decimal;
 use crate::causality::expiry::Deadline;
 use crate::model::{Draft, Fault, Ttl, View};
@@ -29,32 +32,39 @@ pub const TABLE: &[Spec] = &[
     .doc("Writes a string in place of whatever the key held; creates the key if need be.", "1.0.0", "O(1)")
     .arity(-3)
     .flags(Flags::DENYOOM)
-    .access(&[&["RW", "access", "update", "variable_flags"]]),
+    .access(&[&["RW", "access", "update", "variable_flags"]])
+    .events(Events::Writes("set"))
+    .access_of_call(access_of_set),
     write("SETNX", "key value", set::setnx)
         .doc("Writes a string unless the key exists.", "1.0.0", "O(1)")
         .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["OW", "insert"]]),
+        .access(&[&["OW", "insert"]])
+        .events(Events::Writes("set")),
     write("SETEX", "key seconds value", set::setex)
         .doc("Writes a string that expires after so many seconds.", "2.0.0", "O(1)")
         .arity(4)
         .flags(Flags::DENYOOM)
-        .access(&[&["OW", "update"]]),
+        .access(&[&["OW", "update"]])
+        .events(Events::Writes("set")),
     write("PSETEX", "key milliseconds value", set::psetex)
         .doc("Writes a string that expires after so many milliseconds.", "2.6.0", "O(1)")
         .arity(4)
         .flags(Flags::DENYOOM)
-        .access(&[&["OW", "update"]]),
+        .access(&[&["OW", "update"]])
+        .events(Events::Writes("set")),
     write("GETSET", "key value", set::getset)
         .doc("Writes a string and returns the one before it.", "1.0.0", "O(1)")
         .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .deprecated("6.2.0", "`SET` with the `!GET` argument"),
+        .deprecated("6.2.0", "`SET` with the `!GET` argument")
+        .events(Events::Writes("set")),
     write("GETDEL", "key", set::getdel)
         .doc("Returns the string at a key and deletes the key.", "6.2.0", "O(1)")
         .arity(2)
         .flags(Flags::FAST)
-        .access(&[&["RW", "access", "delete"]]),
+        .access(&[&["RW", "access", "delete"]])
+        .events(Events::Writes("getdel")),
     write(
         "GETEX",
         "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
@@ -62,7 +72,8 @@ pub const TABLE: &[Spec] = &[
     )
     .doc("Returns the string at a key and changes when the key expires.", "6.2.0", "O(1)")
     .arity(-2)
-    .flags(Flags::FAST),
+    .flags(Flags::FAST)
+    .events(Events::Expiry),
     read("MGET", "key [key ...]", mget)
         .doc("Returns the strings at several keys.", "1.0.0", "O(N), N the number of keys")
         .arity(-2)
@@ -75,18 +86,22 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
         .split(Combine::AllOk)
-        .access(&[&["OW", "update"]]),
+        .access(&[&["OW", "update"]])
+        .events(Events::Writes("set")),
     write("MSETNX", "key value [key value ...]", msetnx)
         .doc("Writes strings to several keys unless any of them exists.", "1.0.1", "O(N), N the number of keys")
         .arity(-3)
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
-        .access(&[&["OW", "insert"]]),
+        .access(&[&["OW", "insert"]])
+        .events(Events::Writes("set"))
+        .steps(Steps::SetAllIfNone),
     write("APPEND", "key value", edit::append)
         .doc("Adds to the end of a string; creates the key if need be.", "2.0.0", "O(N), N the new length")
         .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "insert"]]),
+        .access(&[&["RW", "insert"]])
+        .events(Events::Writes("append")),
     read("STRLEN", "key", edit::strlen)
         .doc("Returns the length of a string in bytes.", "2.2.0", "O(1)")
         .arity(2)
@@ -100,7 +115,8 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(4)
         .flags(Flags::DENYOOM)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Writes("setrange")),
     read("GETRANGE", "key start end", edit::getrange).doc("Returns a part of a string.", "2.4.0", "O(1)").arity(4),
     read("SUBSTR", "key start end", edit::getrange)
         .doc("Returns a part of a string: the former name of GETRANGE.", "1.0.0", "O(1)")
@@ -109,23 +125,29 @@ pub const TABLE: &[Spec] = &[
     write("INCR", "key", |call, draft| add(call, draft, 1))
         .doc("Adds one to the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
         .arity(2)
-        .flags(Flags::DENYOOM.and(Flags::FAST)),
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .events(Events::Writes("incrby")),
     write("DECR", "key", |call, draft| add(call, draft, -1))
         .doc("Takes one from the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
         .arity(2)
-        .flags(Flags::DENYOOM.and(Flags::FAST)),
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .events(Events::Writes("incrby")),
     write("INCRBY", "key increment", incrby)
         .doc("Adds to the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
         .arity(3)
-        .flags(Flags::DENYOOM.and(Flags::FAST)),
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .events(Events::Writes("incrby")),
     write("DECRBY", "key decrement", decrby)
         .doc("Takes from the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
         .arity(3)
-        .flags(Flags::DENYOOM.and(Flags::FAST)),
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .events(Events::Writes("incrby")),
     write("INCRBYFLOAT", "key increment", incrbyfloat)
         .doc("Adds to the number at a key, 0 if there is none; concurrent ones become siblings.", "2.6.0", "O(1)")
         .arity(3)
-        .flags(Flags::DENYOOM.and(Flags::FAST)),
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .events(Events::Writes("incrbyfloat"))
+        .argument_kinds(&[("increment", ArgumentKind::Double)]),
     read("LCS", "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", lcs::lcs)
         .doc(
             "Finds the longest common subsequence of two strings.",
@@ -222,4 +244,13 @@ fn incrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     let sum = Bytes::from(sum);
     draft.amend(key, sum.clone())?;
     Ok(Reply::Bulk(sum))
+}
+
+fn access_of_set(args: &[Bytes]) -> &'static [&'static str] {
+    let mut options = args.iter().skip(3);
+    if options.any(|arg| arg.eq_ignore_ascii_case(b"get")) {
+        &["RW", "access", "update"]
+    } else {
+        &["OW", "update"]
+    }
 }

@@ -8,8 +8,9 @@ use bytes::Bytes;
 
 pub use self::index::place;
 pub use self::prefix::{Prefixed, inner_at};
+use super::core::across::Steps;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
-use super::core::spec::Spec;
+use super::core::spec::{Across, Handler, Keys, Spec};
 use super::{
     bitmap, generic, geo, hash, hyperloglog, list, node, scripting, set, stream, string,
     transactions, zset,
@@ -99,4 +100,39 @@ pub fn by_full_name(name: &[u8]) -> Option<&'static Spec> {
 /// Every command and every subcommand.
 pub fn everything() -> impl Iterator<Item = &'static Spec> + Clone {
     all().flat_map(|spec| std::iter::once(spec).chain(spec.children))
+}
+
+const _: () = {
+    let mut families = FAMILIES;
+    while let [family, rest @ ..] = families {
+        assert_complete(family);
+        families = rest;
+    }
+};
+
+/// Stops the build if a row lacks a fact that has no safe default.
+const fn assert_complete(mut rows: &[Spec]) {
+    while let [spec, rest @ ..] = rows {
+        if matches!(spec.run, Handler::Write(_)) {
+            assert!(spec.events.is_some(), "a write must declare .events(…)");
+            let has_one_key = matches!(spec.keys, Keys::Range { first, last, .. } if last == first as isize)
+                && spec.reads_undeclared_keys.is_none();
+            let is_split = matches!(spec.across, Across::Split(_));
+            let has_steps = !matches!(spec.steps, Steps::None | Steps::Read);
+            assert!(
+                has_one_key || is_split || has_steps,
+                "a write of several keys must declare .split(…) or .steps(…)"
+            );
+        }
+        match spec.steps {
+            Steps::FirstOf => assert!(spec.waits.is_some(), "Steps::FirstOf needs .waits(…)"),
+            Steps::Read => assert!(
+                spec.waits.is_none() && spec.reads_undeclared_keys.is_none(),
+                "a read that waits or reads undeclared keys must declare .steps(…)"
+            ),
+            _ => {}
+        }
+        assert_complete(spec.children);
+        rows = rest;
+    }
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::resolve;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::CommandError;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler, Keys, PrefixOptions, Spec};
 use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
@@ -34,7 +35,8 @@ pub(super) const TRACE: Spec = sub(
 )
 .arity(-3)
 .flags(Flags::MOVABLEKEYS)
-.keys(Keys::Found(keys_of_inner));
+.keys(Keys::Found(keys_of_inner))
+.mark(Mark::Traces);
 
 /// A call with a prefix, taken apart.
 #[derive(Debug, Clone, Copy)]

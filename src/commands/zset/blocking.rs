@@ -6,8 +6,10 @@ use super::members::Scored;
 use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::base::kind::Kind;
+use crate::commands::core::across::Steps;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Flags, Keys, Spec};
 use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
@@ -25,7 +27,9 @@ pub(super) const BZPOPMIN: Spec = write("BZPOPMIN", "key [key ...] timeout", bzp
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(POPS)
-    .waits(FOR_ANY);
+    .waits(FOR_ANY)
+    .events(Events::Edits("zpopmin"))
+    .steps(Steps::FirstOf);
 
 pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzpopmax)
     .doc(
@@ -37,7 +41,9 @@ pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzp
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(POPS)
-    .waits(FOR_ANY);
+    .waits(FOR_ANY)
+    .events(Events::Edits("zpopmax"))
+    .steps(Steps::FirstOf);
 
 pub(super) const BZMPOP: Spec = write(
     "BZMPOP",
@@ -64,7 +70,9 @@ pub(super) const BZMPOP: Spec = write(
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
     alone: |call, at| counted_alone(call, 2, at),
-});
+})
+.events(Events::Computed(super::mpop_events))
+.steps(Steps::FirstOf);
 
 /// Not at all: ZMPOP takes from the first of its keys that is there, as those that wait do.
 pub(super) const NEVER: &Waits = &Waits {

@@ -13,18 +13,19 @@ mod table;
 mod tests;
 
 use bytes::Bytes;
+use smallvec::smallvec;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use super::core::notify::EventNames;
 use super::elements::{name_of, scan};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
-use crate::model::{Draft, Element, Fault, Look, View};
+use crate::model::{Became, Draft, Element, Fault, Look, View};
 use crate::resp::Reply;
 
-pub use add::{Conditions, add, added};
+pub use add::{Conditions, add};
 pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
-pub use pop::popped;
 pub use table::TABLE;
 
 /// What a command writes in place of its first key, of several partitions' keys: for whoever has them all at one place.
@@ -127,4 +128,12 @@ fn zscan(call: &Call, view: &mut View) -> Answer {
             vec![Reply::Bulk(member), Reply::Bulk(text)]
         },
     )
+}
+
+fn add_events(call: &Call, _: &Became, _: u64) -> EventNames {
+    smallvec![add::added(call)]
+}
+
+fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
+    smallvec![pop::popped(call)]
 }

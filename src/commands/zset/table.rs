@@ -3,9 +3,13 @@
 use super::{
     add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
 };
+use crate::commands::core::across::Steps;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Flags, Group, Handler, Keys, Spec};
+use crate::commands::core::syntax::ArgumentKind;
 use crate::model::{Draft, View};
 
 /// Every command of the family.
@@ -14,45 +18,58 @@ pub const TABLE: &[Spec] = &[
         .doc("Adds members to a sorted set, or gives them other scores.", "1.2.0", FOR_EACH)
         .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Computed(super::add_events))
+        .mark(Mark::MayAddNothing),
     write("ZINCRBY", "key increment member", add::zincrby)
         .doc("Adds to the score of a member of a sorted set.", "1.2.0", "O(1)")
         .arity(4)
-        .flags(Flags::DENYOOM.and(Flags::FAST)),
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .events(Events::Edits("zincr"))
+        .mark(Mark::MayAddNothing),
     write("ZREM", "key member [member ...]", zrem)
         .doc("Removes members from a sorted set.", "1.2.0", FOR_EACH)
         .arity(-3)
         .flags(Flags::FAST)
-        .access(DELETES),
+        .access(DELETES)
+        .events(Events::Edits("zrem")),
     write("ZREMRANGEBYRANK", "key start stop", range::zremrangebyrank)
         .doc("Removes members of a range of ranks from a sorted set.", "2.0.0", RANGE)
         .arity(4)
-        .access(DELETES),
+        .access(DELETES)
+        .events(Events::Edits("zremrangebyrank")),
     write("ZREMRANGEBYSCORE", "key min max", range::zremrangebyscore)
         .doc("Removes members of a range of scores from a sorted set.", "1.2.0", RANGE)
         .arity(4)
-        .access(DELETES),
+        .access(DELETES)
+        .events(Events::Edits("zremrangebyscore"))
+        .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     write("ZREMRANGEBYLEX", "key min max", range::zremrangebylex)
         .doc("Removes a range of members from a sorted set in which all have one score.", "2.8.9", RANGE)
         .arity(4)
-        .access(DELETES),
+        .access(DELETES)
+        .events(Events::Edits("zremrangebylex")),
     write("ZPOPMIN", "key [count]", pop::zpopmin)
         .doc("Removes the members with the lowest scores and returns them.", "5.0.0", FOR_EACH)
         .arity(-2)
         .flags(Flags::FAST)
-        .access(POPS),
+        .access(POPS)
+        .events(Events::Edits("zpopmin")),
     write("ZPOPMAX", "key [count]", pop::zpopmax)
         .doc("Removes the members with the highest scores and returns them.", "5.0.0", FOR_EACH)
         .arity(-2)
         .flags(Flags::FAST)
-        .access(POPS),
+        .access(POPS)
+        .events(Events::Edits("zpopmax")),
     write("ZMPOP", "numkeys key [key ...] <MIN | MAX> [COUNT count]", pop::zmpop)
         .doc("Removes members from an end of the first sorted set that is there, and returns them.", "7.0.0", FOR_EACH)
         .arity(-4)
         .flags(Flags::MOVABLEKEYS)
         .keys(Keys::COUNTED)
         .access(POPS)
-        .waits(blocking::NEVER),
+        .waits(blocking::NEVER)
+        .events(Events::Computed(super::mpop_events))
+        .steps(Steps::FirstOf),
     blocking::BZPOPMIN,
     blocking::BZPOPMAX,
     blocking::BZMPOP,
@@ -64,7 +81,8 @@ pub const TABLE: &[Spec] = &[
     read("ZCOUNT", "key min max", range::zcount)
         .doc("Returns how many members have scores within a range.", "2.0.0", RANK)
         .arity(4)
-        .flags(Flags::FAST),
+        .flags(Flags::FAST)
+        .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZLEXCOUNT", "key min max", range::zlexcount)
         .doc("Returns how many members lie between two, where all have one score.", "2.8.9", RANK)
         .arity(4)
@@ -87,7 +105,8 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::FAST),
     read("ZRANGE", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", range::zrange)
         .doc("Returns a range of a sorted set.", "1.2.0", RANGE)
-        .arity(-4),
+        .arity(-4)
+        .argument_kinds(&[("start", ArgumentKind::String), ("stop", ArgumentKind::String)]),
     read("ZREVRANGE", "key start stop [WITHSCORES]", range::zrevrange)
         .doc("Returns a range of ranks, the highest score first.", "1.2.0", RANGE)
         .arity(-4)
@@ -95,11 +114,13 @@ pub const TABLE: &[Spec] = &[
     read("ZRANGEBYSCORE", "key min max [WITHSCORES] [LIMIT offset count]", range::zrangebyscore)
         .doc("Returns the members with scores within a range.", "1.0.5", RANGE)
         .arity(-4)
-        .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument"),
+        .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
+        .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZREVRANGEBYSCORE", "key max min [WITHSCORES] [LIMIT offset count]", range::zrevrangebyscore)
         .doc("Returns the members with scores within a range, the highest first.", "2.2.0", RANGE)
         .arity(-4)
-        .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments"),
+        .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
+        .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZRANGEBYLEX", "key min max [LIMIT offset count]", range::zrangebylex)
         .doc("Returns the members between two, where all have one score.", "2.8.9", RANGE)
         .arity(-4)
@@ -113,7 +134,9 @@ pub const TABLE: &[Spec] = &[
         .arity(-5)
         .flags(Flags::DENYOOM)
         .keys(Keys::Range { first: 1, last: 2, step: 1 })
-        .access(STORES),
+        .access(STORES)
+        .events(Events::Writes("zrangestore"))
+        .steps(Steps::StoreSorted),
     read("ZRANDMEMBER", "key [count [WITHSCORES]]", pop::zrandmember)
         .doc("Returns members of a sorted set at random.", "6.2.0", "O(N), N the number of members returned")
         .arity(-2)
@@ -154,17 +177,23 @@ pub const TABLE: &[Spec] = &[
         "ZUNIONSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     )
-    .doc("Writes the members that any of several sorted sets has to a key.", "2.0.0", ALL),
+    .doc("Writes the members that any of several sorted sets has to a key.", "2.0.0", ALL)
+    .events(Events::Writes("zunionstore"))
+    .steps(Steps::StoreSorted),
     store(
         "ZINTERSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     )
-    .doc("Writes the members that all of several sorted sets have to a key.", "2.0.0", SMALLEST),
+    .doc("Writes the members that all of several sorted sets have to a key.", "2.0.0", SMALLEST)
+    .events(Events::Writes("zinterstore"))
+    .steps(Steps::StoreSorted),
     store("ZDIFFSTORE", "destination numkeys key [key ...]").doc(
         "Writes the members of a sorted set that no other of several has to a key.",
         "6.2.0",
         SMALLEST,
-    ),
+    )
+    .events(Events::Writes("zdiffstore"))
+    .steps(Steps::StoreSorted),
 ];
 
 pub(super) const FOR_EACH: &str = "O(N), N the number of members named or returned";

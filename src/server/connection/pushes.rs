@@ -2,6 +2,7 @@
 //! batch of replies. A connection without subscriptions never comes here.
 
 use super::{Connection, End, FLUSH_BYTES};
+use crate::commands::core::handling::Mark;
 use crate::commands::{Call, Spec};
 use crate::resp::{Arguments, encode};
 use crate::server::pubsub::Inbox;
@@ -11,7 +12,7 @@ impl Connection {
     /// Shows monitors a request that will be run.
     pub(super) fn show(&self, spec: Option<&'static Spec>, args: &Arguments) {
         // Redis shows what has run: by then whoever monitored and said RESET does not any more.
-        let leaves = |spec: &Spec| self.session.monitors && spec.name == "RESET";
+        let leaves = |spec: &Spec| self.session.monitors && spec.has(Mark::Resets);
         let runs = |spec: &&Spec| {
             spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec)
         };

@@ -18,6 +18,7 @@ use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::commands::core::errors::miscounted;
+use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Handler};
@@ -118,13 +119,13 @@ impl Connection {
             return self.reject(spec, error, began);
         }
         self.last = Some(spec);
-        match (spec.container, spec.name) {
-            ("", "EXEC") => {
+        match spec.in_multi {
+            InMulti::Executes => {
                 self.session.executes = true;
                 Box::pin(self.exec(node, spec, &args, began)).await;
                 self.session.executes = false;
             }
-            ("", "DISCARD" | "MULTI" | "WATCH" | "QUIT" | "RESET") => {
+            InMulti::AtOnce => {
                 self.show(Some(spec), &args);
                 let (started, _) =
                     self.server
@@ -140,14 +141,16 @@ impl Connection {
                     began,
                 );
             }
-            _ if spec.flags.has(Flags::NO_MULTI) => self.refuse(NOT_IN_MULTI.into(), began),
-            _ => self.enqueue(spec, args, db, began),
+            InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
+                self.refuse(NOT_IN_MULTI.into(), began)
+            }
+            InMulti::Queued => self.enqueue(spec, args, db, began),
         }
     }
 
     /// Refuses a command; where that is EXEC itself there is nothing left to wait for.
     fn reject(&mut self, spec: &'static Spec, error: CommandError, began: &mut Instant) {
-        if spec.name != "EXEC" {
+        if spec.in_multi != InMulti::Executes {
             return self.refuse(error, began);
         }
         self.refuse(aborted(error), began);
@@ -287,7 +290,9 @@ impl Connection {
 
     /// The database of the command that follows this one, which may be a SELECT.
     fn db_after(&self, queued: &Queued) -> Db {
-        if queued.spec.name != "SELECT" || queued.denied || self.session.mode == ClientMode::Cluster
+        if !queued.spec.has(Mark::SelectsDb)
+            || queued.denied
+            || self.session.mode == ClientMode::Cluster
         {
             return queued.db;
         }
@@ -309,7 +314,7 @@ impl Connection {
         };
         // What follows a login or a change of users is checked when its turn has come.
         let changes_rights = |queued: &Queued| {
-            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.container == "ACL"
+            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.has(Mark::AboutUsers)
         };
         if !queue.iter().all(fits) || queue.iter().any(changes_rights) {
             return None;

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::commands::core::facts::{SlowEntry, TracedStep};
+use crate::commands::core::handling::Secrets;
 use crate::commands::core::spec::Flags;
-use crate::commands::dump::migrate;
 use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::config::{self, Config};
 use crate::resp::Arguments;
@@ -188,7 +188,7 @@ pub(super) fn secrets<'a>(
         let directive = args
             .get(at)
             .and_then(|name| config::find(str::from_utf8(name).ok()?));
-        directive.is_some_and(|directive| directive.concealed || directive.name == "masteruser")
+        directive.is_some_and(|directive| directive.concealed || directive.redacted)
     };
     if let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) {
         let skipped = args.len() - inner.args.len();
@@ -198,22 +198,21 @@ pub(super) fn secrets<'a>(
         let secret = secrets(inner.spec, inner.args);
         return Box::new(move |at| at.checked_sub(skipped).is_some_and(&secret));
     }
-    match (spec.container, spec.name) {
-        (_, "AUTH") => Box::new(|at| at > 0),
-        ("ACL", _) => Box::new(|at| at > 1),
-        ("CONFIG", "SET") => Box::new(move |at| at > 2 && at % 2 == 1 && named(at - 1)),
-        (_, "MIGRATE") => {
-            let secrets = migrate::secrets(args);
+    match spec.secrets {
+        Secrets::From(first) => Box::new(move |at| at >= first),
+        Secrets::SettingValues => Box::new(move |at| at > 2 && at % 2 == 1 && named(at - 1)),
+        Secrets::Found(find) => {
+            let secrets = find(args);
             Box::new(move |at| secrets.binary_search(&at).is_ok())
         }
-        (_, "HELLO") => {
+        Secrets::BehindAuth => {
             let is_auth = |at: usize| {
                 args.get(at)
                     .is_some_and(|arg| arg.eq_ignore_ascii_case(b"auth"))
             };
             Box::new(move |at| (at.saturating_sub(2)..at).any(is_auth))
         }
-        _ => Box::new(|_| false),
+        Secrets::None => Box::new(|_| false),
     }
 }
 

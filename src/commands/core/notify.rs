@@ -1,0 +1,44 @@
+//! The keyspace events that a write declares.
+
+use std::cmp::Ordering;
+
+use smallvec::SmallVec;
+
+use super::call::Call;
+use crate::base::kind::Kind;
+use crate::causality::Cell;
+use crate::model::Became;
+
+/// Names of events, in order.
+pub type EventNames = SmallVec<[&'static str; 2]>;
+
+/// The events of a write. `new`, `expired` and `del` follow from the change itself.
+#[derive(Debug, Clone, Copy)]
+pub enum Events {
+    /// It writes a whole value. If the key is gone afterwards, only `del` is sent.
+    Writes(&'static str),
+    /// Like `Writes`, in the class of lists whatever the command's family.
+    WritesList(&'static str),
+    /// It changes elements. If the key is gone afterwards, `del` follows this event.
+    Edits(&'static str),
+    /// Like `Edits`, with names that depend on the call, the change and the time.
+    Computed(fn(&Call, &Became, u64) -> EventNames),
+    /// `rename_from` and `rename_to`.
+    Renames,
+    /// `expire` or `persist`.
+    Expiry,
+    /// It is a step of another command, whose coordinator sends the events.
+    Step,
+    /// Like `Step`, but it sends `del`: only the key's node knows that there was a key.
+    StoringStep,
+}
+
+/// Whether a collection has more elements than before the change, fewer, or as many.
+pub fn growth(became: &Became, kind: Kind) -> Ordering {
+    let count = |cell: &Cell| {
+        cell.summary()
+            .and_then(|summary| summary.part(kind))
+            .map_or(0, |part| part.count)
+    };
+    count(&became.after).cmp(&count(&became.before))
+}
