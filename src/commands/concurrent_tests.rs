@@ -157,7 +157,7 @@ fn what_both_sides_put_into_a_list_has_one_order_and_stays_together() {
             !one.contains("PUSH") || (lists[0].contains("b c") && lists[0].contains("d e")),
             "{lists:?}"
         );
-        // Whoever goes on goes on behind, and before, all of it.
+        // Later pushes land behind, or before, all of it.
         sides[0].run("RPUSH l last");
         sides[0].run("LPUSH l first");
         exchange(&mut sides);

@@ -1,5 +1,4 @@
-//! Keyspace events: what a command's changes are called where clients listen to what becomes of keys
-//! (`notify-keyspace-events`).
+//! Keyspace events: the notifications that a command's changes cause (`notify-keyspace-events`).
 //!
 //! Events are read off what became of each key, not announced by each command: whether it is there before and after,
 //! whether it ends at another time, and the event that the command's declaration names. So no command can forget its own.
@@ -108,7 +107,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
             events.extend(of_key(call, draft.now(), &row.key, &became));
         }
     }
-    // Rows stand in the order in which they were changed; what is renamed leaves its old name first, to whoever listens.
+    // Rows stand in the order of their changes, but subscribers get `rename_from` first.
     if events.iter().any(|event| event.name == "rename_to") {
         events.sort_by_key(|event| {
             ["rename_from", "rename_to"]
@@ -125,7 +124,7 @@ pub fn may_change_nothing(spec: &Spec) -> bool {
     spec.has(Mark::MayAddNothing) || spec.has(Mark::Bookkeeping)
 }
 
-/// Whether such a command has.
+/// Whether a command that [may change nothing](may_change_nothing) has left this key as it was.
 pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     spec.has(Mark::Bookkeeping) || became.looks_as_before(now)
 }
@@ -242,7 +241,7 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
     events
 }
 
-/// The event by which a command is known that had its work done by commands between nodes.
+/// The event of a command that ran as steps on several nodes.
 pub fn own(spec: &Spec, key: &Bytes) -> Event {
     Event {
         class: class_of(spec),
@@ -251,7 +250,7 @@ pub fn own(spec: &Spec, key: &Bytes) -> Event {
     }
 }
 
-/// When a key ends that is there.
+/// The deadline of a key; none if the key does not exist.
 fn ends(cell: &Cell, now: u64) -> Option<Deadline> {
     let text = || Visible::of(cell.versions(), now).map(|visible| visible.deadline());
     match kind_of_head(cell, now)? {

@@ -195,7 +195,7 @@ pub type News = (Db, Bytes, RowChange);
 
 /// A replica of everything.
 pub struct TestReplica {
-    /// Who gives its dots.
+    /// The actor of its dots.
     pub actor: ActorId,
     /// Wall time in milliseconds.
     pub now: u64,

@@ -1,8 +1,9 @@
 //! What must hold of fields and scores whatever three sides did in whatever order, and whenever they heard of each other.
 //!
-//! Each change remembers which others its side had heard of. An element is there if somebody wrote or raised it and no
-//! later write or removal had heard of that; it says one of what was written, and all that was added unheard. And it makes no
-//! difference in which order, by which ways and how often a side hears of changes.
+//! Each change remembers which others its side had heard of. An element is there if a side wrote or
+//! raised it and no later write or removal had heard of that; it says one of what was written, and
+//! all that was added unheard. And it makes no difference in which order, by which ways and how
+//! often a side hears of changes.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Transactions, as far as a connection has to do with them: what begins one, gives one up, and says what must not have
-//! changed. Commands that come in between are queued by whoever serves the connection, who also knows what EXEC does.
+//! MULTI, DISCARD, WATCH and UNWATCH. The server's connection queues the commands in between, and
+//! runs EXEC.
 //!
 //! Keys of one slot: one draft, so all or nothing, and isolated. Keys of several: in order, each exact, not isolated.
 
@@ -69,7 +69,7 @@ fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Whoever serves the connection runs what is queued; here nothing is.
+/// EXEC outside a transaction. Inside one, the connection runs the queue itself.
 fn exec(_: &Call, _: &mut Session, _: &dyn Host) -> Answer {
     Err("ERR EXEC without MULTI".into())
 }

@@ -1,5 +1,5 @@
-//! What the settings amount to, in lines for people: what a node tells when it starts, and what of it does not work as
-//! somebody who comes from Redis expects.
+//! What the settings amount to, in lines for people: what a node tells when it starts, and what of
+//! it does not work as a user of Redis expects.
 
 use super::texts::Values;
 use super::typed::Config;
@@ -92,7 +92,8 @@ impl Config {
     }
 }
 
-/// What these settings do in Redis and not here, where somebody may rely on it: one line each, with what to do.
+/// What these settings do in Redis and not here, where a user may rely on it: one line each, with
+/// what to do.
 pub(super) fn doubts(values: &Values) -> Vec<String> {
     let text = |name| values.named(name);
     let evicts = text("maxmemory") != "0" && text("maxmemory-policy") != "noeviction";

@@ -190,7 +190,7 @@ impl Settings {
             .map_err(|error| format!("ERR Rewriting config file: {error}"))
     }
 
-    /// Tells the log and who watches; of doubts the log knows `known`.
+    /// Reports changes to the log and to watchers. The doubts in `known` have been logged before.
     fn tell(&self, changed: &[&'static Directive], known: &[String]) {
         for directive in changed
             .iter()

@@ -1,6 +1,6 @@
-//! Where values come from, in the order in which one overrides the other: file, standard input, environment, flags. Before
-//! all of them comes the file that `REDYNAMO_DEFAULTS` names: what an image or a package wants to be so unless somebody says
-//! otherwise.
+//! Where values come from, in the order in which one overrides the other: file, standard input,
+//! environment, flags. Before all of them comes the file that `REDYNAMO_DEFAULTS` names: the
+//! defaults of an image or a package.
 
 use std::path::PathBuf;
 
@@ -233,8 +233,9 @@ impl Loader {
         Ok(())
     }
 
-    /// The statements of the environment. A variable that names no directive may belong to somebody else, as those that
-    /// Kubernetes sets for a service called redynamo: it is noted, not an error.
+    /// The statements of the environment. A variable that names no directive may belong to another
+    /// program, as those that Kubernetes sets for a service called redynamo: it is noted, not an
+    /// error.
     fn environment(&mut self, variables: Vec<(String, String)>) -> Vec<Statement> {
         let mut statements = Vec::new();
         for (variable, value) in variables {

@@ -1,5 +1,5 @@
-//! Lists that read their words in a way of their own. Each takes the words of one statement and the text until now, and
-//! gives the new text; an empty text until now begins a list.
+//! Parsers of settings with a syntax of their own. Each takes the words of one statement and the
+//! text until now, and gives the new text; an empty text until now begins a list.
 
 use std::collections::{BTreeMap, BTreeSet};
 

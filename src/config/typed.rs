@@ -34,7 +34,7 @@ pub struct Config {
     pub peer_port: u16,
     /// Port for /metrics, /health and /ready; `None`: not served.
     pub admin_port: Option<u16>,
-    /// Whether somebody asked for that port: the node does not start without it then.
+    /// Whether the operator asked for that port: the node does not start without it then.
     pub needs_admin_port: bool,
     /// Address that others are told to use for this node; `None`: the one they see.
     pub announce_ip: Option<String>,
@@ -50,7 +50,7 @@ pub struct Config {
     pub timeout: Option<Duration>,
     /// Peer addresses of nodes to join, `host:port`.
     pub join: Vec<String>,
-    /// Whether a place in a cluster that holds data waits for somebody who commits it.
+    /// Whether a place in a cluster that holds data waits for an operator to commit it.
     pub join_staged: bool,
     /// What this node is called.
     pub node_name: String,
@@ -130,7 +130,7 @@ pub struct Config {
     pub slowlog_slower_than: Option<Duration>,
     /// Whether it keeps what became of them.
     pub slowlog_trace: bool,
-    /// `host:port` of who collects traces.
+    /// `host:port` of the trace collector.
     pub trace_collector: Option<String>,
     /// One command in so many is traced for it.
     pub trace_one_in: u64,
@@ -170,7 +170,7 @@ pub struct Config {
     pub log_format: LogFormat,
     /// File that holds the process id.
     pub pid_file: Option<PathBuf>,
-    /// Who is told that the node is ready.
+    /// The supervisor that is told that the node is ready.
     pub supervised: Supervised,
     /// Threads that serve clients and peers; `None`: one for every two cores.
     pub io_threads: Option<usize>,
@@ -389,7 +389,7 @@ impl Config {
         Ok(())
     }
 
-    /// Without a secret nodes trust whoever calls, so that only this machine may call.
+    /// Without a secret a node trusts every peer, so only this machine may connect.
     fn check_secret(&self) -> Result<(), Unfit> {
         if self.cluster_secret.is_some() {
             return Ok(());
@@ -453,7 +453,7 @@ fn host_of(address: &str) -> &str {
     address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
-/// The default is relative until somebody asks for it.
+/// The data directory. Its default is a relative path, which is resolved here.
 fn directory(values: &Values) -> Result<PathBuf, Unfit> {
     let text = SettingKind::Path.read(&[values.owned("dir")], "");
     text.map(PathBuf::from)

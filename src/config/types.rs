@@ -128,7 +128,7 @@ impl LogFormat {
     }
 }
 
-/// Who is told that the node is ready.
+/// The supervisor that is told that the node is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Supervised {
     /// Nobody.
@@ -137,7 +137,7 @@ pub enum Supervised {
     Systemd,
     /// upstart, by stopping oneself.
     Upstart,
-    /// Whoever the environment names.
+    /// The one that the environment names.
     Auto,
 }
 

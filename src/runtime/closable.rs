@@ -1,7 +1,8 @@
 //! A store that can be closed while others still hold it: what they ask for afterwards fails.
 //!
-//! A store that has failed must be let go of (its threads, its lock on the directory) before it can be opened again, and
-//! whoever holds it (tasks, caches, committers of the life that ends) will not all let go at once.
+//! A store that has failed must be let go of (its threads, its lock on the directory) before it can
+//! be opened again, and its holders (tasks, caches, committers of the life that ends) will not all
+//! let go at once.
 
 use std::sync::Arc;
 use std::thread::sleep;

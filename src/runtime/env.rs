@@ -1,4 +1,4 @@
-//! The world in production: the system's clock, threads and sockets.
+//! The production `Env`: the system's clock, threads and sockets.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};

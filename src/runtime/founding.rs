@@ -1,11 +1,12 @@
 //! Which cluster a node belongs to, when its directory does not say so or others say otherwise.
 //!
-//! A node with an empty directory founds a cluster if it is told of nobody to join; or if the first address that it is to join is
-//! its own and none of the others answers. That may be a mistake: a node that has lost its disk does not know that it ever was a
-//! member. But the others do, and go on looking for it where it was. So whoever dials says whom it expects, and a node that is by
-//! itself and hears its own name from another cluster does not serve a second truth: if nothing was written here it begins anew
-//! and joins that cluster, else it ends and says what can be done. The same happens to one that founded a cluster and is told
-//! later to join another.
+//! A node with an empty directory founds a cluster if it is told of nobody to join; or if the first
+//! address that it is to join is its own and none of the others answers. That may be a mistake: a
+//! node that has lost its disk does not know that it ever was a member. But the others do, and go
+//! on looking for it where it was. So the dialling node says which member it expects, and a node
+//! that is by itself and hears its own name from another cluster does not serve a second truth: if
+//! nothing was written here it begins anew and joins that cluster, else it ends and says what can
+//! be done. This also applies to a node that founded a cluster and is told later to join another.
 //!
 //! Asking before founding would not do, since the nodes to ask may be down too.
 

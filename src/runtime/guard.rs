@@ -1,6 +1,7 @@
-//! The thread that notices when nothing moves: commits, or all the threads that serve. It needs none of those itself: a
-//! write that hangs may hold any of them, since whoever waits for a commit may do it. Threads that compute are not held by a
-//! disk: a command over millions of elements ends by itself.
+//! The thread that notices when nothing moves: commits, or all the threads that serve. It needs
+//! none of those itself: a write that hangs may hold any of them, since any thread that waits for a
+//! commit may do it. Threads that compute are not held by a disk: a command over millions of
+//! elements ends by itself.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ const LOOK: Duration = Duration::from_millis(100);
 /// How long after the disk's time is up the threads that serve may take to end the process in order.
 const LAST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whoever computes for so much of the time between two looks is at work.
+/// A thread that computes for so much of the time between two looks is at work.
 const AT_WORK: Duration = Duration::from_millis(25);
 
 /// Begins to look, for as long as the process runs. To be called within the runtime that serves.

@@ -1,5 +1,5 @@
-//! Who keeps the node on its disk: sees that the store has failed or that room runs out, and puts a node made over the
-//! store, opened again, in the old one's place.
+//! The keeper of the node's store. It sees that the store has failed or that room runs out, and
+//! puts a node made over the store, opened again, in the old one's place.
 //!
 //! ```text
 //! well ── a write or sync fails, or one hangs ──▶ sick: writes fail at once, reads go on, out of the quorums

@@ -1,5 +1,5 @@
-//! The thread that notices that whoever started this process is gone: its end of our standard input closes then, in
-//! whichever way it died. For nodes started with `exit-with-stdin yes`.
+//! The thread that notices that the parent process is gone: its end of our standard input closes
+//! then, in whichever way it died. For nodes started with `exit-with-stdin yes`.
 
 use std::io::{self, Read};
 use std::thread;

@@ -31,7 +31,7 @@ use crate::tls::Stream;
 
 /// Most bytes of requests that may wait for one peer: a peer that does not read is as good as away.
 const MAX_WAITING_BYTES: usize = 64 << 20;
-/// Most requests to one peer that somebody waits for the answers of.
+/// Most requests to one peer that may await an answer.
 const MAX_WAITING: usize = 65_536;
 /// From so many requests in flight on it is looked for those that nobody waits for any more.
 const LEAST_TO_SWEEP: usize = 1024;
@@ -199,7 +199,7 @@ impl LinkState {
             && self.busy_until.is_none_or(|until| until < Instant::now())
     }
 
-    /// A request was answered: who waits for that, if anybody still does.
+    /// Notes that a request was answered, and returns its waiter if there still is one.
     fn hear(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
         let waiting = self.waiting.remove(&id);
         self.silent_since = (!self.waiting.is_empty()).then(Instant::now);
@@ -294,7 +294,7 @@ impl Link {
                 Ok(Err(error)) if error.kind() == DISMISSED => {
                     return current.get().dismiss(&error.to_string());
                 }
-                // Whoever answers there will not change its mind by itself: worth a line, once.
+                // The peer will not change its mind by itself: worth a line, once.
                 Ok(Err(error))
                     if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind())
                         && said != error.to_string() =>

@@ -32,7 +32,7 @@ const OTHER_SECRET: &str = "the two sides do not have the same 'cluster-secret',
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
-/// How long somebody may take to say that it is no node.
+/// How long the other side may take to say that it is no node.
 const LOOK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of error by which a dialler learns that it is no member any more.
@@ -76,7 +76,7 @@ pub struct Greeting {
 }
 
 impl Greeting {
-    /// The same to where the member of this name is expected.
+    /// This greeting, for an address where the member of this name is expected.
     pub fn seeking(self, name: Option<String>) -> Greeting {
         Greeting {
             seeks: name.unwrap_or_default(),
@@ -85,7 +85,7 @@ impl Greeting {
     }
 }
 
-/// What whoever dialled gets of a link that both sides trust.
+/// What the dialling node gets of a link that both sides trust.
 pub struct Welcome {
     /// The link.
     pub stream: Stream,

@@ -148,9 +148,9 @@ fn lower_maxclients(settings: &Settings) {
     }
 }
 
-/// Half of the cores. The other half is for what is not on these threads (rows carried over, tables merged, syncs) and for
-/// whoever else is on the machine. Fewer are faster, too: whoever waits commits for all who are ready, so the more share a
-/// thread the larger is a batch, and nobody has to be woken on another core.
+/// Half of the cores. The other half is for flushes, compactions, syncs and other processes. Fewer
+/// are faster, too: a waiting task commits for all that are ready, so the more tasks share a thread
+/// the larger is a batch, and none has to be woken on another core.
 fn io_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
@@ -280,8 +280,9 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     Ok(())
 }
 
-/// Learns who is there and who is ready before a client is served: a node that knows nobody yet would take the others for
-/// dead and itself for every key's coordinator. And lets those who are there learn of this node.
+/// Learns which members are live and ready before a client is served: a node that knows nobody yet
+/// would take the others for dead and itself for every key's coordinator. And lets those who are
+/// there learn of this node.
 async fn look_around(
     current: &CurrentNode,
     links: &Links,
@@ -308,7 +309,7 @@ async fn look_around(
             sleep(LOOK).await;
         }
     };
-    // Who cannot reach this node will not be waited for.
+    // A peer that cannot reach this node will not be waited for.
     let _ = timeout(BE_KNOWN_TIMEOUT, known).await;
 }
 
@@ -340,8 +341,8 @@ fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The same for one that another cluster has claimed; answers what is to become of it. Nobody writes here any more when it is
-/// looked whether anything was written.
+/// Stops a node that another cluster has claimed; answers what is to become of it. Nobody writes
+/// here any more when it is looked whether anything was written.
 fn end_claimed(
     node: &Node,
     life: OpenStore,
@@ -353,8 +354,8 @@ fn end_claimed(
     Ok(founding::judge(node, &*store, config, claim))
 }
 
-/// The same for one that is no member any more: nobody is to start it again as if it were. One that was told to leave did
-/// as it was told.
+/// Stops a node that is no member any more, and must not start again as one. One that was told to
+/// leave did as it was told.
 fn end_dismissed(node: &Node, life: OpenStore, why: String) -> Result<(), StartError> {
     end(node, life)?;
     if node.has_left() {
@@ -376,8 +377,8 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
             }
         });
     }
-    // Who closes the terminal that a node was started in, or has just moved its log away, does not want it to end. There is
-    // nothing to open anew: the log file is opened for each line.
+    // Closing the node's terminal, or rotating its log, must not stop it. There is nothing to open
+    // anew: the log file is opened for each line.
     let mut hangups = signal(SignalKind::hangup()).map_err(StartError::because)?;
     tokio::spawn(async move {
         while hangups.recv().await.is_some() {

@@ -174,8 +174,9 @@ async fn serve(
     }
 }
 
-/// Lets a request take effect now; its answer follows at once, or from a task of its own. What may last takes effect there,
-/// too: whoever sent it does not count on an order among commands that it has not waited for.
+/// Lets a request take effect now; its answer follows at once, or from a task of its own. What may
+/// last takes effect there, too: the peer does not count on an order among commands that it has not
+/// waited for.
 fn answer(node: &Arc<Node>, from: NodeId, id: u64, request: Request, answers: &Arc<Answers>) {
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());

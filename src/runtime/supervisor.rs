@@ -1,5 +1,6 @@
-//! Whoever started this node and wants to know when it is ready: systemd, over the datagram socket that `NOTIFY_SOCKET`
-//! names (sd_notify(3)), or the command that sent it into the background. Deliberately absent: watchdogs, and upstart.
+//! Tells the supervisor that the node is ready: systemd, over the datagram socket that
+//! `NOTIFY_SOCKET` names (sd_notify(3)), or the command that sent it into the background.
+//! Deliberately absent: watchdogs, and upstart.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};

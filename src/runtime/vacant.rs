@@ -1,5 +1,6 @@
-//! What stands behind the server while this process has no node yet: one without data, in memory and by itself. It is never
-//! asked for a key, see [`crate::server::starting`]; who asks what the server is and how it does gets a true answer.
+//! The placeholder behind the server while this process has no node yet: one without data, in
+//! memory and by itself. It is never asked for a key, see [`crate::server::starting`]; a client
+//! that asks what the server is and how it does gets a true answer.
 
 use std::sync::Arc;
 

@@ -100,7 +100,8 @@ impl DiskNeeds {
         self.least > 0 && free < self.all().saturating_add(USUAL_LEAST)
     }
 
-    /// Whether writes have taken so much of the reserve that they must end now, whoever has not heard of it yet.
+    /// Whether writes have taken so much of the reserve that they must end now, even if some peers
+    /// have not heard of it yet.
     pub fn is_urgent(&self, free: u64) -> bool {
         free < self.all().saturating_sub(self.least / 2)
     }

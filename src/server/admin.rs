@@ -1,5 +1,6 @@
-//! The admin port, for machines that watch this one: /metrics for Prometheus, /health for whoever restarts nodes that do not
-//! answer, /ready for whoever routes traffic. GET and HEAD, one request per connection, nothing that changes anything.
+//! The admin port, for machines that watch this one: /metrics for Prometheus, /health for
+//! supervisors, /ready for load balancers. GET and HEAD, one request per connection, nothing that
+//! changes anything.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
             Ok((stream, _)) => {
                 let server = server.clone();
                 tokio::spawn(async move {
-                    // Who is slower gets nothing more, and whoever failed is gone.
+                    // A client that is too slow, or whose socket fails, is dropped.
                     let _ = timeout(TIMEOUT, async {
                         let tls = server.settings.config().tls.admin_port;
                         exchange(
@@ -158,7 +159,7 @@ mod tests {
         let (mut reader, mut writer) = tokio::io::split(client);
         let send = async {
             for part in parts {
-                // Whoever is refused early is not read to the end.
+                // A request that is refused early is not read to the end.
                 let _ = writer.write_all(part.as_bytes()).await;
             }
             let _ = writer.shutdown().await;

@@ -1,4 +1,4 @@
-//! Who is connected: a register that CLIENT LIST reads and CLIENT KILL acts on.
+//! The connected clients: a register that CLIENT LIST reads and CLIENT KILL acts on.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -78,7 +78,7 @@ struct Running {
     spec: Option<&'static Spec>,
     began: Instant,
     held: Option<HeldArguments>,
-    /// What becomes of it, if somebody wants to know, and whether that is for a collector.
+    /// Its trace, if it is traced, and whether that goes to a collector.
     trace: Option<(Trace, bool)>,
 }
 
@@ -244,7 +244,8 @@ impl Connection {
                 Err(End::AfterReply) => {
                     let _ = self.say_farewell(&node, &mut stream).await;
                     if self.ends_node() {
-                        // Closed by the end of the process, as with Redis: who sees it may start the node again at once.
+                        // Closed by the end of the process, as with Redis: a client that sees it
+                        // may start the node again at once.
                         std::mem::forget(stream);
                     }
                     return;

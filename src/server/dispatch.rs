@@ -1,5 +1,5 @@
-//! From a request to whoever runs it: the command is found, the session may refuse it, and what needs keys goes to the
-//! coordinator.
+//! From a request to its handler: the command is found, the session may refuse it, and what needs
+//! keys goes to the coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,7 +178,7 @@ impl Server {
         }
     }
 
-    /// Has everybody wait, and answers after it. A pause that somebody else asked for goes on then.
+    /// Has everybody wait, and answers after it. An earlier pause resumes afterwards.
     fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
         let asleep = Pause {
             until_ms: self.now_ms().saturating_add(ms),

@@ -3,7 +3,8 @@
 //! most of `shutdown-timeout` is over. So a restart costs them nothing. Other clients in cluster mode hear of it by a `MOVED` from any
 //! node when they next ask for something, and are given a moment for that.
 //!
-//! Whoever waits in a command, or listens to messages, is not waited for: such connections do not move.
+//! A client that waits in a command, or listens to messages, is not waited for: such connections do
+//! not move.
 //!
 //! Notices are numbered by the time, because redis-py ignores a number that it has already had from another node.
 
@@ -29,8 +30,9 @@ const LOOK: Duration = Duration::from_millis(5);
 /// How long clients have that are told by a `MOVED`: a few commands of one that is in use.
 const MOMENT: Duration = Duration::from_millis(500);
 
-/// How long clients have for leaving. Whoever stops a node kills it when `shutdown-timeout` is over, as containers do after as
-/// many seconds; so a part of them is left for what the node has to put in order itself.
+/// How long clients have for leaving. A supervisor kills a node when `shutdown-timeout` is over, as
+/// containers do after as many seconds; so a part of them is left for what the node has to put in
+/// order itself.
 pub(super) fn grace_period(config: &Config) -> Duration {
     config.shutdown_timeout - config.shutdown_timeout / 5
 }
@@ -156,7 +158,7 @@ impl Server {
     }
 }
 
-/// Whoever listens to messages, or waits in a command, stays until the end.
+/// A client that listens to messages, or waits in a command, stays until the end.
 fn may_move(state: &ClientState) -> bool {
     !state.session.hears() && state.unblock.is_none()
 }

@@ -1,4 +1,4 @@
-//! What an operator is told of layouts, and what of them he may change: see [`crate::commands::dynamo::layout`].
+//! Answers an operator's queries and changes of layouts: see [`crate::commands::dynamo::layout`].
 //!
 //! Bytes of partitions are estimated by what this node stores, as if all were alike.
 

@@ -61,7 +61,7 @@ impl Server {
         }
     }
 
-    /// Lets a client in, if there is room for it. Whoever has just left may still be counted.
+    /// Lets a client in, if there is room for it. A client that has just left may still be counted.
     fn receive(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
         match SENT_AWAY.try_acquire() {
             Ok(place) if self.is_full() => {

@@ -1,8 +1,14 @@
-//! Clients: who is connected, what they ask for, and what they get.
+//! The client side of a node: connections, requests and replies.
 //!
-//! [`listener`] accepts, [`connection`] reads and writes, [`dispatch`] finds out what a request is and hands it to whoever
-//! runs it, [`rename`] under which names; [`pubsub`] knows who listens to what, [`observe::monitor`] shows what is asked; [`host`] is the node as commands see it, [`observe::facts`], [`observe::sampler`] and [`observe::system`] what it knows of itself, [`observe::slow`]
-//! and [`observe::spikes`] what took long, [`handover`] how clients go elsewhere before the node ends, [`starting`] what they are told before it is there, [`slots`] how they hear of nodes that have gone, [`observe::hot`] which keys are used most, [`observe::spans`] what a collector of traces is sent, [`observe::survey`] how the whole cluster is; [`admin`] serves /metrics (which `measure` fills) and /health over [`http`].
+//! [`listener`] accepts, [`connection`] reads and writes, [`dispatch`] finds out what a request is
+//! and hands it to its handler, [`rename`] translates names; [`pubsub`] holds subscriptions,
+//! [`observe::monitor`] shows what is asked; [`host`] is the node as commands see it,
+//! [`observe::facts`], [`observe::sampler`] and [`observe::system`] what it knows of itself,
+//! [`observe::slow`] and [`observe::spikes`] what took long, [`handover`] how clients go elsewhere
+//! before the node ends, [`starting`] what they are told before it is there, [`slots`] how they
+//! hear of nodes that have gone, [`observe::hot`] which keys are used most, [`observe::spans`] what
+//! a collector of traces is sent, [`observe::survey`] how the whole cluster is; [`admin`] serves
+//! /metrics (which `measure` fills) and /health over [`http`].
 //!
 //! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
 //! [`follow`] and `migrate` send data to Redis servers.
@@ -83,9 +89,9 @@ pub struct Server {
     pub renames: Option<Renames>,
     /// Its certificates.
     pub tls: Arc<Tls>,
-    /// Who is connected.
+    /// The connected clients.
     pub clients: Clients,
-    /// Who may do what.
+    /// The users and their rights.
     users: Users,
     /// Wakes clients that wait in a command when that has changed.
     users_changed: watch::Sender<()>,
@@ -96,7 +102,7 @@ pub struct Server {
     logins: Logins,
     /// Connections that `MIGRATE` keeps.
     migrate_links: migrate::LinkPool,
-    /// Who listens to what.
+    /// The subscriptions.
     pub pubsub: Arc<PubSub>,
     /// What scripts of several slots share.
     multi_partition: MultiPartitionScripts,
@@ -120,7 +126,7 @@ pub struct Server {
     pub run_id: String,
     /// Rung to stop the node.
     pub shutdown: Arc<Notify>,
-    /// Who answered for which slots lately.
+    /// Recent assignments of slots to nodes.
     slots: Slots,
     /// Number of the notice that clients get before it ends: the time of it, since libraries heed a number once.
     pub last_notice: AtomicU64,
@@ -200,7 +206,7 @@ impl Server {
         *self.disk.lock() = disk;
     }
 
-    /// The node as it is now. Whoever does several things that belong together asks once.
+    /// The node as it is now. Call it once for steps that belong together.
     pub fn node(&self) -> Arc<Node> {
         self.current.get()
     }

@@ -229,7 +229,7 @@ impl Server {
     }
 }
 
-/// Who finishes a script if this node ends.
+/// The node that finishes a script if this node ends.
 enum Standby {
     /// Nobody has been asked, since it has not written yet. It began with this database.
     Unasked(Db),
@@ -281,7 +281,7 @@ impl MultiPartitionRun<'_> {
         }
     }
 
-    /// Who stood still for long may have been taken for gone.
+    /// A node that stood still for long may have been taken for gone.
     fn note_time(&mut self) {
         let since_last = std::mem::replace(&mut self.last, Instant::now()).elapsed();
         let long = since_last >= self.calling.node.coordinator.timeout / 2;

@@ -1,4 +1,4 @@
-//! The subscribers of this node: who listens to what, and what each has heard and was not sent yet.
+//! The subscribers of this node: their subscriptions, and what each has heard and was not sent yet.
 //!
 //! A message is put into the inbox of each who listens, under one lock of the register, so that two messages arrive
 //! everywhere in one order. The connection writes what is in its inbox whenever it waits for requests. An inbox is
@@ -183,7 +183,7 @@ impl PubSub {
         }
     }
 
-    /// How many channels, patterns and shard channels somebody listens to.
+    /// How many channels, patterns and shard channels have subscribers.
     pub fn counts(&self) -> [u64; 3] {
         let register = self.register.read();
         [
@@ -194,8 +194,8 @@ impl PubSub {
         .map(|count| count as u64)
     }
 
-    /// Disconnects whoever has been over the soft limit for too long. To be called about once a second: somebody to whom
-    /// nothing more is said is looked at here only.
+    /// Disconnects subscribers that have been over the soft limit for too long. Call it about once
+    /// a second: nothing else checks a subscriber that gets no more messages.
     pub fn check_limits(&self) {
         let limit = self.limit();
         for subscriber in self.register.read().clients.values() {
@@ -378,7 +378,7 @@ impl Inbox {
         taken
     }
 
-    /// What was taken is written, or somebody else counts it.
+    /// What was taken is written, or the connection counts it.
     pub fn written(&self) {
         self.waiting.lock().writing = 0;
     }

@@ -20,14 +20,14 @@ use crate::commands::node::cluster_moves::notice;
 use crate::node::Node;
 use crate::resp::Reply;
 
-/// How many are kept: who was told of an older one gets a `MOVED`.
+/// How many are kept: a client that was told of an older one gets a `MOVED`.
 const KEPT: usize = 16;
 /// How long nodes may take one after the other to see the same change, in milliseconds.
 const SAME_MS: u64 = 10_000;
 /// The node may be another one by then.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Who answered for which slots lately, the present last.
+/// Recent assignments of slots to nodes, the current one last.
 #[derive(Default)]
 pub(super) struct Slots(Mutex<VecDeque<Arc<ClusterFacts>>>);
 

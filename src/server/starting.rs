@@ -1,9 +1,10 @@
 //! A node that starts: it reads its data, or waits for the cluster that it is to join, which may take as long as others need.
 //!
-//! Clients are let in from the beginning, and told `LOADING` instead of being left without an answer: libraries know that
-//! word, wait and ask again, and those of a cluster turn to another node. As in Redis they may authenticate meanwhile, choose
-//! their protocol and name, and ask how the server does. A start that takes no longer than a moment is not worth an error:
-//! whoever connects then is kept waiting.
+//! Clients are let in from the beginning, and told `LOADING` instead of being left without an
+//! answer: libraries know that word, wait and ask again, and those of a cluster turn to another
+//! node. As in Redis they may authenticate meanwhile, choose their protocol and name, and ask how
+//! the server does. A start that takes no longer than a moment is not worth an error: a client that
+//! connects then is kept waiting.
 //!
 //! A node that starts does not know its users yet. So nothing that needs a right is run, and logins are checked again later.
 

@@ -1,4 +1,4 @@
-//! The sentences that clients see, once each, as Redis words them.
+//! The error messages that clients see, once each, as Redis words them.
 
 use std::borrow::Cow;
 

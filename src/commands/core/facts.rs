@@ -1,6 +1,7 @@
 //! Facts: what a node knows of itself and its connections, as plain data for INFO, CLIENT LIST, MEMORY and their kin.
 //!
-//! Whoever runs the node fills them in; how they are shown is [`crate::commands::node::info`]'s and [`crate::commands::node::client_list`]'s business.
+//! The server fills them in; [`crate::commands::node::info`] and
+//! [`crate::commands::node::client_list`] format them.
 
 use std::time::Duration;
 
@@ -84,13 +85,13 @@ pub struct FollowerFacts {
 pub struct ServerFacts {
     /// Kernel name, release, architecture: `Linux 6.1.0 x86_64`.
     pub os: String,
-    /// Who is told that the node is ready: `no`, `systemd`, `unknown` (whoever the environment names).
+    /// The supervisor to notify: `no`, `systemd`, or `unknown` (taken from the environment).
     pub supervised: &'static str,
     /// Process id.
     pub process_id: u32,
     /// 40 hex digits, other ones after each start.
     pub run_id: String,
-    /// Whether whoever asks came to cluster mode.
+    /// Whether the client is in cluster mode.
     pub cluster_mode: bool,
     /// The port of standalone mode; 0 if it is not open.
     pub tcp_port: u16,
@@ -109,7 +110,7 @@ pub struct ServerFacts {
 pub struct ClusterFacts {
     /// Nodes that have cluster mode, in the order of their ids.
     pub nodes: Vec<ClusterNode>,
-    /// Runs of slots in order: first, last, and the place of who answers for them among the nodes.
+    /// Runs of slots in order: first, last, and the index of their node.
     pub slots: Vec<(u16, u16, usize)>,
     /// Differs when what clients keep of it differs.
     pub hash: u64,

@@ -163,7 +163,7 @@ pub struct Pause {
 pub enum PauseScope {
     /// Those that write.
     Writes,
-    /// All but those by which a pause can be ended, and who asks whether the node is there learns it.
+    /// All but the connection family, so that clients can still `PING` and end the pause.
     Most,
     /// All: the node is to be as one that sleeps.
     All,

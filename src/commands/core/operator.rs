@@ -19,9 +19,9 @@ pub enum OperatorRequest {
     Hot,
     /// The latest slow commands, with what became of them if that is kept: as many.
     Slow(usize),
-    /// Who coordinates under which term: one partition, or all that this node owns.
+    /// Coordinators and their terms: one partition, or all that this node owns.
     Terms(Option<Partition>),
-    /// How it stands with backups.
+    /// The state of backups.
     Backups,
     /// Write what this node holds into a backup of this name.
     Backup(String),
@@ -32,7 +32,7 @@ pub enum OperatorRequest {
     },
     /// Restore a backup.
     Restore(Restore),
-    /// Who owns what, and changes of that.
+    /// The layout, or a change of it.
     Layout(OfLayout),
 }
 
@@ -72,29 +72,29 @@ pub enum SyncScope {
 pub enum LayoutEdit {
     /// A member owns data, or a larger or smaller part of it: of this weight, in this zone, or as it says itself.
     Join {
-        /// Which.
+        /// The member.
         node: String,
         /// Its part of the data, relative to others'; 0: it gives away what it has and stays.
         weight: Option<u32>,
-        /// What it may fail together with.
+        /// Its failure zone.
         zone: Option<String>,
     },
     /// A member stands in another zone.
     Zone {
-        /// Which.
+        /// The member.
         node: String,
-        /// What it may fail together with.
+        /// Its failure zone.
         zone: String,
     },
     /// A member gives away what it has, then it leaves the cluster.
     Leave(String),
     /// A member that is away for good leaves the cluster.
     Remove(String),
-    /// The same, and another one gets its place.
+    /// A member that is away for good leaves, and another takes its place.
     Replace {
-        /// Who is away.
+        /// The member that is away.
         gone: String,
-        /// Who owns nothing yet.
+        /// Its replacement, which owns nothing yet.
         by: String,
     },
     /// Keys have so many owners: those of one database, or of all that have no number of their own.

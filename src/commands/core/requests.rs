@@ -81,7 +81,7 @@ pub enum Listening {
 /// How a script is called.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScriptCall {
-    /// Which.
+    /// The script.
     pub script: Script,
     /// Which of the arguments are keys; those behind them are the script's arguments.
     pub keys: Range<usize>,
@@ -103,7 +103,7 @@ pub enum Script {
 /// What is asked about scripts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AboutScripts {
-    /// Know this one: answers its SHA-1.
+    /// Loads a script, and answers its SHA-1.
     Load(Bytes),
     /// Are these known? Answers 1 or 0 for each.
     Exist(Vec<Bytes>),
@@ -121,7 +121,7 @@ pub enum AboutScripts {
 /// What is asked about functions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AboutFunctions {
-    /// Know this library; in place of one of its name, if that may be.
+    /// Loads a library.
     Load {
         /// Its text.
         code: Bytes,
@@ -132,20 +132,20 @@ pub enum AboutFunctions {
     Delete(Bytes),
     /// Forget all.
     Flush,
-    /// Which are there?
+    /// Lists libraries.
     List {
         /// Only those whose name fits.
         pattern: Option<Bytes>,
         /// With their text.
         with_code: bool,
     },
-    /// What runs?
+    /// Reports the running function.
     Stats,
     /// All as one text.
     Dump,
-    /// Take in such a text.
+    /// Restores libraries from a dump.
     Restore {
-        /// It.
+        /// The dump.
         payload: Bytes,
         /// What becomes of those that are there.
         policy: Policy,

@@ -79,7 +79,7 @@ pub enum ReplyMode {
     Skip,
 }
 
-/// What a connection takes the cluster for, by the port it came to.
+/// How the cluster appears to a client, by the port that it connected to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ClientMode {
     /// One Redis of any size.

@@ -213,7 +213,7 @@ pub enum ClusterCall {
     DbSize,
     /// Any one key.
     RandomKey,
-    /// Away with all keys of this database, or of all of them.
+    /// Deletes all keys of this database, or of all of them.
     Flush(Option<Db>),
     /// The image of `source` under another name, perhaps in another database. Answers 1, or 0 where there is nothing to
     /// copy or something in the way.
@@ -247,7 +247,7 @@ pub enum ClusterCall {
         /// At most so many.
         count: usize,
     },
-    /// Who listens to channels.
+    /// The subscribers of channels.
     Listening(Listening),
     /// About the scripts that the cluster knows.
     Scripts(AboutScripts),
@@ -257,7 +257,7 @@ pub enum ClusterCall {
     Where(Bytes),
     /// Whether this node deletes expired keys in the background.
     SetReaping(bool),
-    /// Nothing, for so many milliseconds, and this node's clients wait meanwhile.
+    /// Holds up this node's clients for a time.
     Sleep {
         /// How many.
         ms: u64,
@@ -269,7 +269,7 @@ pub enum ClusterCall {
         /// For how long, in milliseconds; 0 for ever.
         timeout_ms: u64,
     },
-    /// The same, on disk.
+    /// How many replicas have this connection's last write on disk.
     WaitAof {
         /// 1 to wait for this node's own disk.
         local: i64,

@@ -1,8 +1,9 @@
-//! Who owns what, and how that changes: the part of the dynamo family by which nodes join, leave and are replaced. Every node
-//! takes these commands, and whoever runs it answers ([`Host::operate`]).
+//! Layouts and their changes: the part of the dynamo family by which nodes join, leave and are
+//! replaced. Every node takes these commands, and its server answers ([`Host::operate`]).
 //!
-//! `DYNAMO LAYOUT STAGE change` prepares a change, `PLAN` shows what all that is staged would move, `COMMIT` has it happen
-//! and `REVERT` drops it. The same words without `LAYOUT STAGE` (`DYNAMO LEAVE node`) do it in one go.
+//! `DYNAMO LAYOUT STAGE change` prepares a change, `PLAN` shows what all that is staged would move,
+//! `COMMIT` has it happen and `REVERT` drops it. Without `LAYOUT STAGE` (`DYNAMO LEAVE node`) a
+//! change is staged and committed at once.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! The operator's part of the dynamo family: who is there, what is kept for whom, what has been made equal with whom and
-//! when, who coordinates what. Whoever runs the node answers ([`Host::operate`]); here is only what may be asked.
+//! The operator's part of the dynamo family: members, hints, anti-entropy, terms and backups. This
+//! file parses the requests; the server answers them ([`Host::operate`]).
 
 use bytes::Bytes;
 
@@ -149,7 +149,7 @@ fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     )
 }
 
-/// A name, never a path: whoever asks chooses among backups, not among the machine's files.
+/// A name, never a path: the client chooses among backups, not among the machine's files.
 pub fn names_backup(name: &[u8]) -> bool {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
     (1..=64).contains(&name.len()) && name.iter().all(plain) && !name.starts_with(b".")

@@ -1,6 +1,6 @@
 //! What the families of collections have in common: how members and fields are drawn at random and scanned.
 //!
-//! Both go by how they are called in rows: see [`name`]. Who wants another order has rows of another kind.
+//! Both go by how they are called in rows: see [`name`]. Any other order needs index rows.
 
 pub mod piece;
 pub mod scored;

@@ -15,7 +15,7 @@ use crate::model::{Element, Fault, Look, order};
 
 /// Most elements of a set or hash that Redis may keep in one piece.
 pub const MOST: u64 = 512;
-/// The same of a sorted set, and of a set that has others than integers.
+/// That limit for a sorted set, and for a set that holds more than integers.
 const MOST_SORTED: u64 = 128;
 /// Longest of them, in bytes.
 const LONGEST: usize = 64;

@@ -1,4 +1,4 @@
-//! When a key ends: set, asked for, taken back.
+//! Setting, reading and removing the expiry of a key.
 
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, Cursor};

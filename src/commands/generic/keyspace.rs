@@ -56,7 +56,7 @@ pub(super) fn move_key(call: &Call, session: &Session) -> Asked {
     })
 }
 
-/// A database by its number. Whether there are so many is for whoever runs the call to know.
+/// A database by its number. The server checks that it exists.
 fn database(arg: &Bytes) -> Result<Db, CommandError> {
     let number = ranged(arg, i32::MIN.into(), i32::MAX.into())?;
     u8::try_from(number)

@@ -69,8 +69,9 @@ fn among(list: &[String], of: &[String]) -> Vec<String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 64 } else { 512 }))]
 
-    /// Both sides become the same list; what one put and did not take away again is in it, what one took is not, and the
-    /// order in which each side had its elements stays. The same once more, from what that made.
+    /// Both sides become the same list; what one put and did not take away again is in it, what one
+    /// took is not, and the order in which each side had its elements stays. A second round, from
+    /// what that made.
     #[test]
     fn two_sides_keep_what_both_put_in_an_order_that_both_had(
         before in steps(),

@@ -8,7 +8,7 @@ use super::End;
 use crate::model::look::{HeldKind, PAGE, Span};
 use crate::model::{Element, Fault, Look};
 
-/// Elements of the first page: who looks at an end wants few of them.
+/// Elements of the first page: a command that looks at an end wants few of them.
 const FIRST_PAGE: usize = 8;
 
 /// Calls `each` with every element of what was opened, from an end on, until it has seen enough.

@@ -1,6 +1,7 @@
-//! `CLUSTER` and its kin. In standalone mode: a Redis without cluster support, of any size, where only KEYSLOT, which needs
-//! no cluster, answers. In cluster mode (`cluster-port`): one node for each slot, no replicas, the same from every
-//! node. Members come and go by this store's own ways; who asks for Redis' is told them.
+//! `CLUSTER` and its kin. In standalone mode: a Redis without cluster support, of any size, where
+//! only KEYSLOT, which needs no cluster, answers. In cluster mode (`cluster-port`): one node for
+//! each slot, no replicas, the same from every node. Redis' commands that change members are
+//! refused, with the name of this store's own.
 //!
 //! Cluster mode has its own port because clients change their behaviour when they see `cluster_enabled:1`, and plain
 //! ones must not.
@@ -393,7 +394,7 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     Ok(Reply::array(cluster.nodes.iter().enumerate().map(shard)))
 }
 
-/// The same lines from every node, but for who is `myself`.
+/// `CLUSTER NODES`: every node returns equal lines, except for the flag `myself`.
 fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let cluster = tell(session, host)?;
     let mut lines = String::new();

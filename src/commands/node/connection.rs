@@ -1,4 +1,4 @@
-//! The connection family: who a client is, which protocol and database it speaks to, and that it is there.
+//! The connection family: login, protocol, database and `PING`.
 
 use bytes::Bytes;
 

@@ -1,7 +1,8 @@
 //! `INFO`: facts as sections of `name:value`, under the names that libraries, exporters and dashboards read.
 //!
-//! What Redis has and this store has not (forks, a backlog, scripts) is shown as in a Redis that does not
-//! use it, so that whoever divides or compares finds a number. `maxmemory` is never 0, since dashboards divide by it.
+//! What Redis has and this store has not (forks, a backlog, scripts) is shown as in a Redis that
+//! does not use it, so that a tool that divides or compares finds a number. `maxmemory` is never 0,
+//! since dashboards divide by it.
 
 use std::fmt::{Display, Write};
 

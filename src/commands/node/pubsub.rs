@@ -1,10 +1,11 @@
-//! Publish and subscribe: who hears what, and who is there to hear it.
+//! Publish and subscribe: subscriptions, messages, and queries about subscribers.
 //!
 //! A message goes to the subscribers of every node, whichever node it was published at. What a channel's name hashes to
 //! matters to nobody here: shard channels are a second set of names, as in a Redis without a cluster.
 //!
-//! PUBLISH answers how many connections of *this* node got the message, as a node of Redis Cluster does: it leaves at
-//! once and never waits for the slowest of the others. Who needs to know how many listen everywhere has PUBSUB NUMSUB.
+//! PUBLISH answers how many connections of *this* node got the message, as a node of Redis Cluster
+//! does: it leaves at once and never waits for the slowest of the others. PUBSUB NUMSUB counts the
+//! subscribers of all nodes.
 
 use bytes::Bytes;
 
@@ -252,7 +253,7 @@ fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscrip
     Ok(Reply::Several(replies))
 }
 
-/// The same for what ends: what was heard until then comes first, and nothing after it.
+/// Ends subscriptions. Messages received until then come before the confirmation, none after it.
 fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
     let names = match call.args.get(1..) {
         Some(names @ [_, ..]) => names.to_vec(),

@@ -3,8 +3,8 @@
 //! A script over a draft: all its keys lie in one region, which is held while it runs. So it sees its own writes, nobody
 //! sees half of it, and what it did is one delta. An error in the middle leaves what was written before, as in Redis.
 //!
-//! Keys that it has not named are as good as those that it has, as long as they lie there. At anything else it ends and
-//! leaves nothing: it is run again by whoever can reach that.
+//! Keys that it has not named are as good as those that it has, as long as they lie there. Any
+//! other key ends it without effect, and the server runs it again as a multi-partition script.
 
 use std::sync::Arc;
 
@@ -22,11 +22,11 @@ use crate::resp::{Arguments, Reply};
 
 use super::verify::{Caller, may_call, verify};
 
-/// Who looks on while a script runs.
+/// The rights and callbacks of a running script.
 pub struct Around<'a> {
     /// Whose rights it has; none for all rights.
     pub caller: Option<Caller<'a>>,
-    /// Who may end it.
+    /// Decides when the script must stop.
     pub overseer: Arc<dyn Overseer>,
     /// Told of each command that was done, while what that changed can be told apart.
     pub note: &'a mut dyn FnMut(&Call, &Draft),
@@ -93,7 +93,7 @@ pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
         &mut host,
     );
     match host.end {
-        // Somebody may have taken care of that already, and have answered something else.
+        // A script that was told to stop may have finished first, or with another reply.
         None => match overseer.must_end() {
             Some(why) => Err(format!("ERR {why}").into()),
             None => Ok(reply),

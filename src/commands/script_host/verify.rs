@@ -68,7 +68,7 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
     Ok(spec)
 }
 
-/// What the first line of a script forbids, whoever calls it with a command that may write or not.
+/// The error, if the flags in a script's first line forbid this call.
 pub fn forbidden(permissions: Permissions, read_only: bool, mode: ClientMode) -> Option<Reply> {
     if permissions.no_cluster && mode == ClientMode::Cluster {
         return Some(Reply::error(

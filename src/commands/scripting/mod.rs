@@ -1,8 +1,8 @@
 //! Scripts, as far as a client has to do with them: how they are called, loaded and ended.
 //! `script_host` runs the commands that they call.
 //!
-//! A script is a transaction whose commands are not known beforehand. Who serves the connection finds its text and where it
-//! runs; this table only says what was asked for.
+//! A script is a transaction whose commands are not known beforehand. The server finds its text and
+//! where it runs; this table only says what was asked for.
 
 pub mod functions;
 

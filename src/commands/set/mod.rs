@@ -223,8 +223,8 @@ const fn write(
     Spec::new(name, syntax, Group::Set, Handler::Write(run)).keys(Keys::FIRST)
 }
 
-/// Adds a member; says whether it is new. One that is there is written anew, so that who removes it at the same time
-/// elsewhere, without having seen this, does not take it away.
+/// Adds a member; says whether it is new. An existing member is written anew, so that a concurrent
+/// removal does not take it away.
 pub fn add(draft: &mut Draft, key: &[u8], member: &[u8]) -> Result<bool, Fault> {
     draft.put_element(
         key,

@@ -281,7 +281,7 @@ impl Consumer {
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingEntry {
-    /// Who has it.
+    /// The consumer that holds it.
     pub consumer: Bytes,
     /// When it was last delivered, in milliseconds since the epoch.
     pub delivered: u64,

@@ -77,7 +77,7 @@ impl Id {
             .ok_or(INVALID.into())
     }
 
-    /// The same, or `-` for the first and `+` for the last there is.
+    /// Parses an id, or `-` for the least and `+` for the greatest.
     pub fn parse_any(text: &[u8], missing: u64) -> Result<Id, CommandError> {
         match text {
             b"-" => Ok(Id::MIN),

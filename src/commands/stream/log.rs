@@ -26,11 +26,11 @@ pub struct Log {
     pub deleted: Id,
     /// How many entries were ever added.
     pub added: u64,
-    /// Who has written it, the latest last.
+    /// The actors that have written it, the latest last.
     pub writers: SmallVec<[Writer; 1]>,
 }
 
-/// Who wrote a log from some moment on.
+/// An actor that wrote a log from some moment on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Writer {
     /// The actor.
@@ -87,7 +87,7 @@ impl Log {
         }
     }
 
-    /// `actor` writes it from now on, whoever did before.
+    /// Makes `actor` the current writer.
     pub fn begin(&mut self, actor: ActorId) {
         if self.writers.len() == WRITERS {
             self.writers.remove(0);
@@ -169,7 +169,7 @@ mod tests {
         Id::new(ms, 0)
     }
 
-    /// A log after `actor` has added entries `ids`, taking over from whoever wrote before.
+    /// A log after `actor` has added entries `ids`, taking over from the previous writer.
     fn write(log: &Log, actor: u64, ids: std::ops::RangeInclusive<u64>) -> Log {
         let mut log = log.clone();
         log.written_by(ActorId(actor));

@@ -313,7 +313,7 @@ fn no_group(key: &[u8], group: &[u8], after: &str) -> CommandError {
     format!("NOGROUP No such key '{key}' or consumer group '{group}'{after}").into()
 }
 
-/// The same where the stream is there.
+/// The error for a missing group of a stream that exists.
 fn no_such_group(key: &[u8], group: &[u8]) -> CommandError {
     let [key, group] = [key, group].map(String::from_utf8_lossy);
     format!("NOGROUP No such consumer group '{group}' for key name '{key}'").into()

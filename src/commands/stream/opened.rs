@@ -83,7 +83,7 @@ impl<'k> Opened<'k> {
         Ok(Some(stream))
     }
 
-    /// The same, made if there is none.
+    /// Opens a stream for writing, and creates it if it is missing.
     pub fn begin(draft: &mut Draft, key: &'k [u8]) -> Result<Self, Fault> {
         if let Some(stream) = Self::change(draft, key)? {
             return Ok(stream);

@@ -198,7 +198,7 @@ pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
             }
             id => Id::parse(id, 0)?,
         };
-        // Whoever waits for the last entry means the last one then.
+        // For a client that waits, the last entry is the last one when it wakes.
         ids.push(if id.as_ref() == b"+" {
             id.clone()
         } else {

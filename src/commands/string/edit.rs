@@ -1,4 +1,4 @@
-//! Parts of strings: how long, cut out, written over, added to.
+//! Parts of strings: STRLEN, GETRANGE, SETRANGE and APPEND.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! SET and its kin: writing a string whole, under conditions and with an end.
+//! SET and its kin: writing a string whole, under conditions and with an expiry.
 
 use bytes::Bytes;
 

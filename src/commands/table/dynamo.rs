@@ -26,7 +26,7 @@ const SUBCOMMANDS: &[Spec] = &[
     BACKUPS, RESTORE, HELP,
 ];
 
-/// The same commands, each as one word.
+/// The subcommands of `DYNAMO`, each as one word.
 pub const DOTTED: &[Spec] = &[
     dotted(GET, "DYNAMO.GET"),
     dotted(PUT, "DYNAMO.PUT"),

@@ -72,7 +72,7 @@ pub fn resolve(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     }
 }
 
-/// The same, however many arguments there are.
+/// The command or subcommand that `args` name, without a check of their number.
 pub fn lookup(args: &[Bytes]) -> Result<&'static Spec, CommandError> {
     let spec = args
         .first()

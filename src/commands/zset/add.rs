@@ -47,7 +47,7 @@ impl Conditions {
         }
     }
 
-    /// The same for GEOADD, which takes fewer.
+    /// Parses the options of GEOADD, a subset of those of ZADD.
     pub fn parse_for_places(rest: &mut Cursor) -> Result<Conditions, CommandError> {
         let mut asked = Conditions::default();
         loop {
@@ -116,7 +116,7 @@ pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Condi
     draft.begin(key, Kind::Zset)?;
     let (mut added, mut changed) = (0, 0);
     for (score, member) in scored {
-        // Also the score that it has is written anew: whoever removes it meanwhile elsewhere has not seen this.
+        // An unchanged score is written anew too, so that a concurrent removal spares the member.
         let before = draft.score_element(key, &name_of(member), |now| {
             asked.allow(now, *score).then_some(*score)
         })?;

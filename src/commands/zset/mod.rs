@@ -28,7 +28,7 @@ pub use add::{Conditions, add};
 pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
 pub use table::TABLE;
 
-/// What a command writes in place of its first key, of several partitions' keys: for whoever has them all at one place.
+/// The members that a `STORE` command writes, computed from copies of its sources.
 pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, CommandError> {
     match call.spec.name {
         "ZRANGESTORE" => range::to_store(call, look),

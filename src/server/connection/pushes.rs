@@ -11,7 +11,7 @@ use crate::tls::Stream;
 impl Connection {
     /// Shows monitors a request that will be run.
     pub(super) fn show(&self, spec: Option<&'static Spec>, args: &Arguments) {
-        // Redis shows what has run: by then whoever monitored and said RESET does not any more.
+        // Redis shows a command after it has run, and by then RESET has ended the monitoring.
         let leaves = |spec: &Spec| self.session.monitors && spec.has(Mark::Resets);
         let runs = |spec: &&Spec| {
             spec.allows(args.len()) && self.session.admits(spec).is_ok() && !leaves(spec)

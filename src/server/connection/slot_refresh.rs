@@ -5,8 +5,9 @@
 //! It names another node that takes the key as well, so nothing is lost by following it. Not in a pipeline, nor in a
 //! transaction, nor while keys are watched: there an error costs more than it brings.
 //!
-//! While a node is gone, one is not always enough: a client may ask just that node for the slots, and leave it at that (redis-rs).
-//! Who has not asked here is told again, ever more rarely.
+//! While a node is gone, one is not always enough: a client may ask just that node for the slots,
+//! and leave it at that (redis-rs). A client that has not asked here is told again, ever more
+//! rarely.
 //!
 //! A client that asked for notices gets one of those first, and a `MOVED` only if it does not ask for the slots then: go-redis
 //! asks for notices, and heeds none of them unless it was configured to.

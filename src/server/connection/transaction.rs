@@ -1,8 +1,9 @@
 //! A connection between MULTI and EXEC: what it sends is queued, then run.
 //!
-//! Where all keys lie in one region, what reads and writes them goes to their coordinator as one command; what concerns
-//! only the connection or this node (PING, SELECT, PUBLISH) is done here once that is done, so that who is told of the
-//! change finds it. Otherwise everything runs in order, as a pipeline does.
+//! Where all keys lie in one region, what reads and writes them goes to their coordinator as one
+//! command; what concerns only the connection or this node (PING, SELECT, PUBLISH) is done here
+//! once that is done, so that a subscriber that is told of the change finds it. Otherwise
+//! everything runs in order, as a pipeline does.
 //!
 //! Commands that share no key then wait for other nodes concurrently, because many clients wrap every pipeline in
 //! MULTI.
@@ -176,7 +177,7 @@ impl Connection {
             multi.queued = multi.queued.saturating_add(1);
             let bytes: u64 = args.iter().map(|arg| arg.len() as u64).sum();
             multi.bytes = multi.bytes.saturating_add(bytes + QUEUED_BYTES);
-            // The same bound as for a request that is not whole, and the same end.
+            // The queue has the bound of an incomplete request: beyond it the connection closes.
             self.session.closing |= multi.bytes > most;
         }
         self.queue.push(Queued {

@@ -33,7 +33,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// The same once it has found nothing.
+    /// The command as it waits after its first attempt has found nothing.
     pub(super) fn after(self, found: Reply, held: Option<HeldArguments>) -> Waiting {
         Waiting {
             task: waiting::from_then_on(self.task, found),
@@ -70,8 +70,8 @@ impl Connection {
         })
     }
 
-    /// Waits until the command has something, its time is over, or somebody ends its waiting; then its reply stands in the
-    /// buffer.
+    /// Waits until the command has something, its time is over, or it is unblocked; then its reply
+    /// stands in the buffer.
     pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut Stream) -> Result<(), End> {
         let Waiting {
             spec,

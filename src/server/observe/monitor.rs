@@ -1,4 +1,4 @@
-//! MONITOR: commands as they come, shown to whoever watches this node.
+//! MONITOR: commands as they come, shown to the clients that monitor this node.
 //!
 //! A line leaves just before its command is run, EXEC's behind those that it runs; one of a script leaves where the script runs. What administrators do is not shown, as
 //! in Redis, and no secrets are. Nobody watching costs a command one load.

@@ -1,5 +1,5 @@
-//! What is looked at once a second, because a single look says nothing (rates, peaks) or costs other nodes' time (keys of
-//! the whole cluster).
+//! Figures that are sampled once a second, because a single reading says nothing (rates, peaks) or
+//! costs other nodes' time (keys of the whole cluster).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

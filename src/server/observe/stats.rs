@@ -202,7 +202,7 @@ impl Stats {
             .or_default() += 1;
     }
 
-    /// The same by codes that no client can make up.
+    /// Counts of error replies, by a fixed set of codes that no client can extend.
     pub fn known_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut known = BTreeMap::new();
         for error in &self.errors {

@@ -232,7 +232,7 @@ fn copies(survey: &Survey) -> Vec<Finding> {
     let wanted = of_databases.fold(own.number("replicas") as usize, usize::max);
     let zones: BTreeSet<&str> = survey.nodes.iter().map(|node| node.zone.as_str()).collect();
     let mut found = Vec::new();
-    // A node by itself is somebody trying things out, and knows it.
+    // A single node is taken for a trial setup.
     if survey.nodes.len() > 1 && survey.nodes.len() < wanted {
         let what = format!(
             "{wanted} copies are wanted, and there are {} nodes",
@@ -366,7 +366,7 @@ fn by_value(
     all
 }
 
-/// Who says what, if they do not all say the same.
+/// Which nodes report which value, if they disagree.
 fn different(values: &BTreeMap<String, Vec<&str>>) -> Option<String> {
     let said = |(value, nodes): (&String, &Vec<&str>)| format!("{value:?} at {}", nodes.join(", "));
     (values.len() > 1).then(|| values.iter().map(said).collect::<Vec<_>>().join("; "))

@@ -139,7 +139,7 @@ pub fn text(survey: &Survey) -> String {
     out
 }
 
-/// The same for programs.
+/// The status of a cluster as JSON.
 pub fn to_json(survey: &Survey) -> Value {
     let node = |node: &SurveyedNode| {
         let own = node.own.as_ref().ok();
@@ -195,7 +195,7 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
-/// The same of a size.
+/// A size in bytes, formatted for people.
 pub fn bytes(count: f64) -> String {
     let units = ["B", "KB", "MB", "GB", "TB"];
     let at = (0..units.len() - 1)
