@@ -391,7 +391,8 @@ fn two_scores_of_a_member_are_siblings_one_answers_everywhere_and_a_context_reso
 #[test]
 fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_whoever_coordinates() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
-    let (mut score, mut at) = (0.1f64, 0);
+    let mut score = 0.1f64;
+    let mut at = 0;
     sides[0].run("ZADD z 0.1 a");
     for by in [0.2, 0.3, 0.7, -0.1, 1e-9, 0.3, 0.1] {
         exchange(&mut sides);

@@ -96,8 +96,9 @@ fn keys(call: &Call) -> Result<(&'static Spec, Vec<Bytes>), crate::commands::Com
         return Err("ERR Invalid number of arguments specified for command".into());
     }
     let keys: Vec<Bytes> = Call { spec, args }.keys().cloned().collect();
-    match keys.is_empty() && !spec.flags.has(Flags::NO_MANDATORY_KEYS) {
-        true => Err("ERR Invalid arguments specified for command".into()),
-        false => Ok((spec, keys)),
+    if keys.is_empty() && !spec.flags.has(Flags::NO_MANDATORY_KEYS) {
+        Err("ERR Invalid arguments specified for command".into())
+    } else {
+        Ok((spec, keys))
     }
 }

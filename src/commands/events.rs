@@ -132,7 +132,8 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
 /// The events of having deleted, since the draft was saved, what had ended: a key, or fields of a hash, and with the last of
 /// them the hash.
 pub fn of_reaping(draft: &Draft) -> Vec<Event> {
-    let (now, mut events) = (draft.now(), Vec::new());
+    let now = draft.now();
+    let mut events = Vec::new();
     for became in draft.changed_since() {
         let Ok(RowKey { key, .. }) = RowKey::decode(became.head.clone()) else {
             continue;

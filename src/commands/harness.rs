@@ -109,9 +109,10 @@ impl Rows {
                 for (row, cell) in
                     reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory")
                 {
-                    match cell.is_empty() {
-                        true => self.cells.remove(&row),
-                        false => self.cells.insert(row, cell),
+                    if cell.is_empty() {
+                        self.cells.remove(&row)
+                    } else {
+                        self.cells.insert(row, cell)
                     };
                 }
                 let mut summary = summarize::recount(&before, &cell);
@@ -129,9 +130,10 @@ impl Rows {
                     .into_iter()
                     .for_each(|(row, cell)| drop(self.cells.insert(row, Arc::new(cell))));
             }
-            match cell.is_blank() {
-                true => self.cells.remove(row),
-                false => self.cells.insert(row.clone(), Arc::new(cell)),
+            if cell.is_blank() {
+                self.cells.remove(row)
+            } else {
+                self.cells.insert(row.clone(), Arc::new(cell))
             };
             keys.insert(head);
         }
@@ -152,9 +154,10 @@ impl Rows {
             summarize::count_row(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
         cell.set_summary(Some(Box::new(summary)));
-        match cell.is_blank() {
-            true => self.cells.remove(&head),
-            false => self.cells.insert(head, Arc::new(cell)),
+        if cell.is_blank() {
+            self.cells.remove(&head)
+        } else {
+            self.cells.insert(head, Arc::new(cell))
         };
     }
 }
@@ -599,7 +602,8 @@ impl TestReplica {
         if holds.kind().is_none() {
             return Ok(false);
         }
-        let (image, mut exported_elements) = (self.view(db, |view| view.image(key))?, Vec::new());
+        let image = self.view(db, |view| view.image(key))?;
+        let mut exported_elements = Vec::new();
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
             let (page, next) = self.view(db, |view| view.exported_elements(key, &first))?;

@@ -164,7 +164,8 @@ impl World {
         let left = self.history.iter().enumerate().filter(|(at, done)| {
             of_element(done) && !enders.iter().any(|ender| ender.heard.contains(at))
         });
-        let (mut written, mut added) = (BTreeSet::new(), None);
+        let mut written = BTreeSet::new();
+        let mut added = None;
         for (_, done) in left {
             match done.deed {
                 Deed::Write(value) => drop(written.insert(value)),

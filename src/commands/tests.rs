@@ -567,10 +567,8 @@ fn keys_stand_where_arguments_must() {
 #[test]
 fn flags_agree_with_how_a_command_runs() {
     for spec in everything() {
-        let (writes, reads) = (
-            spec.flags.has(Flags::WRITE),
-            spec.flags.has(Flags::READONLY),
-        );
+        let writes = spec.flags.has(Flags::WRITE);
+        let reads = spec.flags.has(Flags::READONLY);
         assert!(!(writes && reads), "{}", spec.full_name());
         match spec.run {
             Handler::Read(_) => assert!(reads, "{}", spec.full_name()),

@@ -273,10 +273,12 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
 /// The new text of a setting. Lists are parted at single blanks, and nothing has no parts, as in Redis.
 fn read(directive: &Directive, value: &[u8], values: &Values) -> Result<String, String> {
     let value = str::from_utf8(value).map_err(|_| "argument must be UTF-8 text")?;
-    let words: Vec<String> = match directive.kind.takes_many() && !directive.unsplit {
-        true if value.is_empty() => Vec::new(),
-        true => value.split(' ').map(str::to_owned).collect(),
-        false => vec![value.to_owned()],
+    let words: Vec<String> = if directive.unsplit || !directive.kind.takes_many() {
+        vec![value.to_owned()]
+    } else if value.is_empty() {
+        Vec::new()
+    } else {
+        value.split(' ').map(str::to_owned).collect()
     };
     let previous = if directive.accumulates {
         ""

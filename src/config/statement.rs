@@ -184,15 +184,16 @@ fn expand(path: &str) -> Vec<PathBuf> {
     let mut found = vec![PathBuf::new()];
     for component in Path::new(path).components() {
         let name = component.as_os_str().as_encoded_bytes();
-        found = match is_pattern(name) {
-            true => found
+        found = if is_pattern(name) {
+            found
                 .iter()
                 .flat_map(|directory| entries(directory, name))
-                .collect(),
-            false => found
+                .collect()
+        } else {
+            found
                 .into_iter()
                 .map(|directory| directory.join(component))
-                .collect(),
+                .collect()
         };
     }
     if is_pattern(path.as_bytes()) {

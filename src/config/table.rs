@@ -561,11 +561,12 @@ mod tests {
     #[test]
     fn every_default_reads_as_itself() {
         for directive in all().filter(|directive| directive.name != "dir") {
-            let words: Vec<String> =
-                match directive.kind.takes_many() && !directive.default.is_empty() {
-                    true => directive.default.split(' ').map(str::to_owned).collect(),
-                    false => vec![directive.default.to_owned()],
-                };
+            let words: Vec<String> = if directive.kind.takes_many() && !directive.default.is_empty()
+            {
+                directive.default.split(' ').map(str::to_owned).collect()
+            } else {
+                vec![directive.default.to_owned()]
+            };
             if directive.name == "replicaof" {
                 continue;
             }

@@ -40,8 +40,12 @@ pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
 }
 
 fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
-    let (began, mut disk, mut serving) = (Instant::now(), Disk::default(), Watchdog::default());
-    let (mut last_beats, mut computed_us, mut worked) = (0, 0, 0);
+    let began = Instant::now();
+    let mut disk = Disk::default();
+    let mut serving = Watchdog::default();
+    let mut last_beats = 0;
+    let mut computed_us = 0;
+    let mut worked = 0;
     loop {
         thread::sleep(LOOK);
         let Some(limit) = settings.config().disk_stall_timeout else {
@@ -100,7 +104,8 @@ mod tests {
     #[test]
     fn commits_and_syncs_that_do_not_follow_are_a_standstill() {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
-        let (mut disk, second) = (Disk::default(), Duration::from_secs(1));
+        let mut disk = Disk::default();
+        let second = Duration::from_secs(1);
         let mut look = |at: u32| disk.look(second * at, &committer);
         assert_eq!(
             (look(0), look(1)),

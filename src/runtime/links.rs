@@ -258,10 +258,8 @@ impl Link {
                 .get(&id)
                 .map(|standing| standing.member.clone());
             let Some(peer) = peer else { return };
-            let (addr, greeting) = (
-                peer.peer_addr(),
-                introduction.hello(&node).seeking(Some(peer.name)),
-            );
+            let addr = peer.peer_addr();
+            let greeting = introduction.hello(&node).seeking(Some(peer.name));
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
             match timeout(CONNECT_TIMEOUT, dial(&addr, &greeting)).await {

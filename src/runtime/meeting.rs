@@ -437,7 +437,8 @@ pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, curr
 
 /// Sends a step; answers its bytes.
 async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Bytes> {
-    let (mut said, mut out) = (BytesMut::new(), BytesMut::new());
+    let mut said = BytesMut::new();
+    let mut out = BytesMut::new();
     step.put(&mut said);
     put_frame(&mut out, 0, |out| out.extend_from_slice(&said));
     stream.write_all(&out).await?;

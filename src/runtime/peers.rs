@@ -68,8 +68,9 @@ pub async fn accept_peers(
     while let Ok(place) = places.clone().acquire_owned().await {
         match listener.accept().await {
             Ok((stream, addr)) => {
-                let (current, links, introduction) =
-                    (current.clone(), links.clone(), introduction.clone());
+                let current = current.clone();
+                let links = links.clone();
+                let introduction = introduction.clone();
                 tokio::spawn(async move {
                     if let Err(error) = serve(stream, current, &links, introduction, place).await {
                         tracing::debug!(%addr, %error, "a peer's connection ended");

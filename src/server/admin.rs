@@ -129,12 +129,13 @@ impl Server {
         node.replica()
             .check_healthy()
             .map_err(|fault| fault.to_string())?;
-        match node.is_ready() {
-            true => Ok(()),
-            false => Err(
+        if node.is_ready() {
+            Ok(())
+        } else {
+            Err(
                 "this node has not yet taken over what its partitions' other owners have"
                     .to_owned(),
-            ),
+            )
         }
     }
 }

@@ -292,7 +292,8 @@ impl Connection {
     /// Starts every whole request that has come, and writes the replies.
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
-        let (mut began, mut served) = (Instant::now(), 0);
+        let mut began = Instant::now();
+        let mut served = 0;
         loop {
             match self.decoder.decode(&mut self.input) {
                 Ok(Some(args)) => {
@@ -441,9 +442,10 @@ impl Connection {
         began: &mut Instant,
     ) {
         let (finished, ticket) = finished(started).await;
-        match is_nothing(&finished.reply) {
-            true => self.waits = Some(waiting.after(finished.reply, running.held)),
-            false => self.take_answer(finished, ticket, running, began),
+        if is_nothing(&finished.reply) {
+            self.waits = Some(waiting.after(finished.reply, running.held));
+        } else {
+            self.take_answer(finished, ticket, running, began);
         }
     }
 

@@ -254,9 +254,10 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
 
 /// Redis answers NOAUTH before it says that a command does not exist or has too few arguments.
 fn uncallable(session: &Session, error: CommandError) -> Started {
-    match session.authenticated {
-        true => done(error.into_reply()),
-        false => done(Reply::error(NO_AUTH)),
+    if session.authenticated {
+        done(error.into_reply())
+    } else {
+        done(Reply::error(NO_AUTH))
     }
 }
 

@@ -257,10 +257,8 @@ impl Host for Server {
 
     fn sync(&self) {
         let node = self.node();
-        let (env, committer) = (
-            node.coordinator.env.clone(),
-            node.replica().committer().clone(),
-        );
+        let env = node.coordinator.env.clone();
+        let committer = node.replica().committer().clone();
         node.coordinator.env.spawn(Box::pin(async move {
             let done = match committer.wait(committer.last()).await {
                 Ok(()) => blocking(&*env, move || committer.sync()).await,

@@ -77,10 +77,8 @@ impl Server {
 
     /// The layout in force, that on its way, and what is staged.
     fn layout(&self) -> Reply {
-        let (members, view) = (
-            self.node().membership(),
-            self.node().coordinator.view.load_full(),
-        );
+        let members = self.node().membership();
+        let view = self.node().coordinator.view.load_full();
         let settled = members.settled();
         let nodes = members.present().map(|member| {
             let (place, share) = (settled.member(member.id), settled.share(member.id));
@@ -166,11 +164,9 @@ impl Server {
         } else {
             members.settled()
         };
-        let (moves, least, bytes) = (
-            settled.moves(&next),
-            next.least_moves(&settled),
-            self.bytes_of(&settled, &next),
-        );
+        let moves = settled.moves(&next);
+        let least = next.least_moves(&settled);
+        let bytes = self.bytes_of(&settled, &next);
         let ids: BTreeSet<NodeId> = settled
             .members()
             .iter()
@@ -220,11 +216,9 @@ impl Server {
     /// How far each node has come that is to own something, and what this one has pulled.
     fn transfers(&self) -> Reply {
         let node = self.node();
-        let (members, view, own) = (
-            node.membership(),
-            node.coordinator.view.load_full(),
-            node.transfer(),
-        );
+        let members = node.membership();
+        let view = node.coordinator.view.load_full();
+        let own = node.transfer();
         let took = node
             .pulling_for()
             .unwrap_or_default()
@@ -233,7 +227,8 @@ impl Server {
         let (gains, settled, latest) = (members.gains(), members.settled(), members.latest());
         let bytes = self.bytes_of(&settled, &latest);
         let moves = settled.moves(&latest);
-        let (mut sum, mut longest) = (0, Some(Duration::ZERO));
+        let mut sum = 0;
+        let mut longest = Some(Duration::ZERO);
         let nodes = gains.iter().map(|(id, (due, held))| {
             let all: u64 = moves
                 .iter()

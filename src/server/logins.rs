@@ -205,7 +205,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn in_a_crowd_the_oldest_go_but_each_has_a_moment() {
-        let (logins, timeout) = (Logins::new(), Some(Duration::from_secs(60)));
+        let logins = Logins::new();
+        let timeout = Some(Duration::from_secs(60));
         (1..=5).for_each(|id| logins.set_pending(id, true));
         logins.set_pending(2, false);
         assert!(logins.overdue(timeout, 2).is_empty());

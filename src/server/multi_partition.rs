@@ -269,10 +269,8 @@ impl MultiPartitionRun<'_> {
             Standby::None => {}
             Standby::Told(testament) => testament.add(untold),
             Standby::Unasked(db) => {
-                let (failover_log, coordinator) = (
-                    self.calling.failover_log(self.number, *db, &self.session),
-                    &self.calling.node.coordinator,
-                );
+                let failover_log = self.calling.failover_log(self.number, *db, &self.session);
+                let coordinator = &self.calling.node.coordinator;
                 let made = block_in_place(|| {
                     Handle::current().block_on(coordinator.open_failover_log(failover_log, untold))
                 });

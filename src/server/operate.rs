@@ -48,10 +48,8 @@ impl Server {
     }
 
     pub(super) fn nodes(&self) -> Reply {
-        let (view, members) = (
-            self.node().coordinator.view.load_full(),
-            self.node().membership(),
-        );
+        let view = self.node().coordinator.view.load_full();
+        let members = self.node().membership();
         let opinions = self.node().opinions();
         let opinion = |id| {
             opinions

@@ -91,10 +91,8 @@ impl PubSub {
     ) -> bool {
         let mut register = self.register.write();
         let subscriber = register.subscriber(id, client);
-        let (inbox, added) = (
-            subscriber.inbox.clone(),
-            subscriber.names.insert((kind, name.clone())),
-        );
+        let inbox = subscriber.inbox.clone();
+        let added = subscriber.names.insert((kind, name.clone()));
         if added {
             register.listeners(kind, name).insert(id, inbox);
         }

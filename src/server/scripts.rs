@@ -222,10 +222,8 @@ impl Calling {
         let ResolvedScript {
             program, function, ..
         } = &self.found;
-        let (name, coordinator) = (
-            function.as_ref().unwrap_or(&program.sha).clone(),
-            &self.node.coordinator,
-        );
+        let name = function.as_ref().unwrap_or(&program.sha).clone();
+        let coordinator = &self.node.coordinator;
         let given = self.args.get(2..).unwrap_or_default();
         coordinator
             .scripts

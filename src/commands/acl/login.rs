@@ -96,12 +96,10 @@ impl Session {
     pub fn of_caller(caller: &[u8], users: &Users) -> Option<(Session, String)> {
         let mut words = caller.splitn(5, |byte| *byte == b' ');
         let mut text = || String::from_utf8(words.next()?.to_vec()).ok();
-        let (removals, id, addr, command) = (
-            text()?.parse().ok()?,
-            text()?.parse().ok()?,
-            text()?,
-            text()?,
-        );
+        let removals = text()?.parse().ok()?;
+        let id = text()?.parse().ok()?;
+        let addr = text()?;
+        let command = text()?;
         let mut session = Session::new(id, addr, String::new(), true);
         session.user = Bytes::copy_from_slice(words.next()?);
         session.login.removals = removals;

@@ -97,10 +97,8 @@ impl Permitted {
             .rposition(|byte| *byte == b'|')
             .filter(|_| permits)
             .ok_or(RuleError::Unknown)?;
-        let (spec, first) = (
-            named(&name[..bar]).ok_or(RuleError::Unknown)?,
-            &name[bar + 1..],
-        );
+        let spec = named(&name[..bar]).ok_or(RuleError::Unknown)?;
+        let first = &name[bar + 1..];
         if !spec.container.is_empty() {
             return Err(RuleError::FirstArgument);
         }

@@ -125,7 +125,8 @@ struct Step {
 impl Step {
     /// All steps that `args` spell.
     fn parse_all(mut args: Cursor) -> Result<Vec<Step>, CommandError> {
-        let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+        let mut steps = Vec::new();
+        let mut overflow = Overflow::Wrap;
         while let Some(word) = args.next_arg() {
             let left = args.rest().len();
             let is = |name: &str, takes: usize| {

@@ -33,10 +33,8 @@ impl Span {
                 at
             }
         };
-        let (start, last) = (
-            from_front(start),
-            from_front(end.unwrap_or(-1)).min(len - 1),
-        );
+        let start = from_front(start);
+        let last = from_front(end.unwrap_or(-1)).min(len - 1);
         (start <= last).then(|| Span {
             first: (start * bits) as u64,
             after: ((last + 1) * bits) as u64,

@@ -119,10 +119,8 @@ impl Denial {
 
     /// What `ACL DRYRUN` tells an administrator.
     pub fn explanation(&self, user: &[u8]) -> String {
-        let (user, object) = (
-            String::from_utf8_lossy(user),
-            String::from_utf8_lossy(&self.object),
-        );
+        let user = String::from_utf8_lossy(user);
+        let object = String::from_utf8_lossy(&self.object);
         match self.reason {
             DenialReason::UnnamedKeys => {
                 format!(

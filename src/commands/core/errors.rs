@@ -231,10 +231,8 @@ mod tests {
                 &long[..128]
             )
         );
-        let (half, text) = (
-            "y".repeat(100),
-            refusal(&format!("{long} {0} {0} z", "y".repeat(100))),
-        );
+        let half = "y".repeat(100);
+        let text = refusal(&format!("{long} {0} {0} z", "y".repeat(100)));
         let beginning = format!("'{half}' '{}' ", &half[..25]);
         assert_eq!(
             text,

@@ -19,7 +19,9 @@ pub(super) fn list_changes(
     former: &FormerRows,
     out: &mut Changes,
 ) -> Result<Patch, Fault> {
-    let (mut added, mut rewritten, mut removed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut added = Vec::new();
+    let mut rewritten = Vec::new();
+    let mut removed = Vec::new();
     for (row, before) in former {
         let position = RowKey::element_of(row);
         let element = view

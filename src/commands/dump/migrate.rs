@@ -56,7 +56,8 @@ pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, Comma
         port: call.arg(2).clone(),
         login: Vec::new(),
     };
-    let (mut copy, mut replace) = (false, false);
+    let mut copy = false;
+    let mut replace = false;
     for (name, values) in options(call.args) {
         match &name[..] {
             b"COPY" => copy = true,

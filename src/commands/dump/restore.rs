@@ -125,7 +125,8 @@ fn bounded_items(
     key: &[u8],
 ) -> impl Iterator<Item = Result<Item, CommandError>> {
     let mut room = MAX_STRING_BYTES;
-    let (mut group, mut consumer) = (0, 0);
+    let mut group = 0;
+    let mut consumer = 0;
     std::iter::from_fn(move || payload.next_item().transpose()).map(move |item| {
         let item = item?;
         let size = match &item {

@@ -164,8 +164,9 @@ fn concurrent_writes_are_dumped_as_reads_answer_them() {
         ("SET k a", "RPUSH k b", "LRANGE k 0 -1", true),
         ("XADD k 1 f a", "XADD k 2 f b", "XINFO STREAM k", false),
     ] {
-        let (mut one, mut other, mut copy) =
-            (holding(&[here]), TestReplica::new(2), TestReplica::new(3));
+        let mut one = holding(&[here]);
+        let mut other = TestReplica::new(2);
+        let mut copy = TestReplica::new(3);
         other.run(there);
         other.tell(&mut one);
         let encoded = one

@@ -137,12 +137,16 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<LayoutEdit, CommandError> {
     let join = |node, weight, zone| Ok(LayoutEdit::Join { node, weight, zone });
     match name {
         b"JOIN" => {
-            let (node, mut weight, mut zone) = (text(rest)?, None, None);
+            let node = text(rest)?;
+            let mut weight = None;
+            let mut zone = None;
             loop {
-                match () {
-                    () if rest.take("WEIGHT") => weight = Some(number(rest, 1, u32::MAX)?),
-                    () if rest.take("ZONE") => zone = Some(text(rest)?),
-                    () => return join(node, weight, zone),
+                if rest.take("WEIGHT") {
+                    weight = Some(number(rest, 1, u32::MAX)?);
+                } else if rest.take("ZONE") {
+                    zone = Some(text(rest)?);
+                } else {
+                    return join(node, weight, zone);
                 }
             }
         }

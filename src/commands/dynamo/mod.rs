@@ -191,15 +191,19 @@ struct Of {
 impl Of {
     /// `FIELD field`, `MEMBER member`, `ENTRY id` or `INDEX index`, if there is anything.
     fn parse(rest: &mut Cursor) -> Result<Option<Of>, CommandError> {
-        let (kind, name) = match () {
-            () if rest.take("FIELD") => (Kind::Hash, name_of(rest.expect()?)),
-            () if rest.take("MEMBER") => (Kind::Set, name_of(rest.expect()?)),
-            () if rest.take("ENTRY") => (
+        let (kind, name) = if rest.take("FIELD") {
+            (Kind::Hash, name_of(rest.expect()?))
+        } else if rest.take("MEMBER") {
+            (Kind::Set, name_of(rest.expect()?))
+        } else if rest.take("ENTRY") {
+            (
                 Kind::Stream,
                 Id::parse(rest.expect()?, 0)?.name().to_vec().into(),
-            ),
-            () if rest.take("INDEX") => (Kind::List, rest.expect()?.clone()),
-            () => return rest.finish().map(|()| None),
+            )
+        } else if rest.take("INDEX") {
+            (Kind::List, rest.expect()?.clone())
+        } else {
+            return rest.finish().map(|()| None);
         };
         rest.finish()?;
         Ok(Some(Of { kind, name }))

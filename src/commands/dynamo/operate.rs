@@ -156,11 +156,10 @@ pub fn names_backup(name: &[u8]) -> bool {
 }
 
 fn backup_name(arg: &Bytes) -> Result<String, CommandError> {
-    match names_backup(arg) {
-        true => Ok(String::from_utf8_lossy(arg).into_owned()),
-        false => Err(
-            "ERR a backup's name is up to 64 letters, digits, dots, dashes and underscores".into(),
-        ),
+    if names_backup(arg) {
+        Ok(String::from_utf8_lossy(arg).into_owned())
+    } else {
+        Err("ERR a backup's name is up to 64 letters, digits, dots, dashes and underscores".into())
     }
 }
 
@@ -211,7 +210,8 @@ pub(in crate::commands) mod tests {
 
     /// What a node is asked by a line, or the error.
     pub(in super::super) fn asked(line: &str) -> Result<OperatorRequest, String> {
-        let (host, args) = (FakeHost::default(), inline::split(line.as_bytes()).unwrap());
+        let host = FakeHost::default();
+        let args = inline::split(line.as_bytes()).unwrap();
         let spec = crate::commands::resolve(&args).map_err(|error| format!("{error:?}"))?;
         let Handler::Node(run) = spec.run else {
             panic!("asked of the node")

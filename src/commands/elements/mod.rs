@@ -38,7 +38,8 @@ pub fn all<const N: usize>(
     shape: ReplyShape,
     show: fn(&Element, u64) -> [Reply; N],
 ) -> Answer {
-    let (now, mut items) = (view.now(), Vec::new());
+    let now = view.now();
+    let mut items = Vec::new();
     match held {
         None => {}
         // Of how many are left of those that have ended, only a walk can tell.
@@ -124,7 +125,8 @@ pub fn draw(
             sample(look, key, held, count, &mut rng)
         }
         Draw::Different(count) => {
-            let (mut names, mut drawn) = (BTreeSet::new(), Vec::new());
+            let mut names = BTreeSet::new();
+            let mut drawn = Vec::new();
             while (drawn.len() as u64) < count {
                 let Some(element) = draw_one(look, key, held, &mut rng)? else {
                     break;
@@ -236,12 +238,10 @@ pub fn scan(
     };
     let options = ScanOptions::parse(call.cursor(3))?;
     if let (_, Some(elements)) = piece::encoding(look, key, held)? {
-        let (now, fitting) = (
-            look.now(),
-            elements
-                .iter()
-                .filter(|element| options.fits(&member_of(element))),
-        );
+        let now = look.now();
+        let fitting = elements
+            .iter()
+            .filter(|element| options.fits(&member_of(element)));
         return Ok(page(
             0,
             fitting
@@ -250,11 +250,9 @@ pub fn scan(
         ));
     }
     let count = options.count;
-    let (mut from, mut found, mut looked_at) = (
-        Some(Bytes::copy_from_slice(&cursor.to_be_bytes())),
-        Vec::new(),
-        0u64,
-    );
+    let mut from = Some(Bytes::copy_from_slice(&cursor.to_be_bytes()));
+    let mut found = Vec::new();
+    let mut looked_at = 0u64;
     let mut last: Option<Bytes> = None;
     while let Some(first) = from {
         let limit = usize::try_from(count.saturating_sub(looked_at))
@@ -389,7 +387,8 @@ mod tests {
             members.iter().for_each(|member| {
                 assert_eq!(replica.run(&add.replace('M', member)), Reply::Int(1))
             });
-            let (mut cursor, mut seen) = (Bytes::from_static(b"0"), Vec::new());
+            let mut cursor = Bytes::from_static(b"0");
+            let mut seen = Vec::new();
             for _ in 0..size / 10 {
                 let page =
                     replica.call(&[scan.into(), "k".into(), cursor, "COUNT".into(), "10".into()]);

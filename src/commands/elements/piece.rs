@@ -33,7 +33,8 @@ pub fn encoding(
     if held.count > most {
         return Ok((table, None));
     }
-    let (now, mut elements) = (look.now(), Vec::new());
+    let now = look.now();
+    let mut elements = Vec::new();
     look.each(key, held, |element| {
         elements.push(element);
         Ok::<(), Fault>(())

@@ -16,7 +16,8 @@ type Asked = Result<ClusterCall, CommandError>;
 
 pub(super) fn copy(call: &Call, session: &Session) -> Asked {
     let (source, destination) = (call.arg(1).clone(), call.arg(2).clone());
-    let (mut db, mut replace) = (session.db, false);
+    let mut db = session.db;
+    let mut replace = false;
     let mut rest = call.cursor(3);
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"REPLACE") {
@@ -96,7 +97,9 @@ pub(super) fn scan(call: &Call, _: &Session) -> Asked {
     let cursor = parse_u64(call.arg(1))
         .filter(|cursor| i64::try_from(*cursor).is_ok())
         .ok_or("ERR invalid cursor")?;
-    let (mut pattern, mut kind, mut count) = (None, None, 10);
+    let mut pattern = None;
+    let mut kind = None;
+    let mut count = 10;
     let mut rest = call.cursor(2);
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"COUNT") {

@@ -158,10 +158,10 @@ impl Sort {
         // Sets have no order of their own: what is written must have one, and scripts count on it, as in Redis.
         let by_nothing = self.by == By::Nothing && kind != Some(Kind::Set);
         let mut elements = elements;
-        match by_nothing {
-            false => elements = self.in_order(elements, weights)?,
-            true if self.descending => elements.reverse(),
-            true => {}
+        if !by_nothing {
+            elements = self.in_order(elements, weights)?;
+        } else if self.descending {
+            elements.reverse();
         }
         let Some((start, count)) = self.limit else {
             return Ok(elements);

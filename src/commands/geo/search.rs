@@ -144,20 +144,25 @@ impl Asked {
     }
 
     fn take_common(&mut self, rest: &mut Cursor) -> Result<bool, CommandError> {
-        match () {
-            () if rest.take("WITHDIST") => self.with_distance = true,
-            () if rest.take("WITHHASH") => self.with_hash = true,
-            () if rest.take("WITHCOORD") => self.with_coordinates = true,
-            () if rest.take("ANY") => self.any = true,
-            () if rest.take("ASC") => self.order = Some(Order::Nearest),
-            () if rest.take("DESC") => self.order = Some(Order::Farthest),
-            () if rest.rest().len() > 1 && rest.take("COUNT") => {
-                let count = u64::try_from(rest.expect_int()?)
-                    .ok()
-                    .filter(|count| *count > 0);
-                self.count = count.ok_or("ERR COUNT must be > 0")?;
-            }
-            () => return Ok(false),
+        if rest.take("WITHDIST") {
+            self.with_distance = true;
+        } else if rest.take("WITHHASH") {
+            self.with_hash = true;
+        } else if rest.take("WITHCOORD") {
+            self.with_coordinates = true;
+        } else if rest.take("ANY") {
+            self.any = true;
+        } else if rest.take("ASC") {
+            self.order = Some(Order::Nearest);
+        } else if rest.take("DESC") {
+            self.order = Some(Order::Farthest);
+        } else if rest.rest().len() > 1 && rest.take("COUNT") {
+            let count = u64::try_from(rest.expect_int()?)
+                .ok()
+                .filter(|count| *count > 0);
+            self.count = count.ok_or("ERR COUNT must be > 0")?;
+        } else {
+            return Ok(false);
         }
         Ok(true)
     }
@@ -169,32 +174,27 @@ impl Asked {
         source: &Source,
         stores: bool,
     ) -> Result<bool, CommandError> {
-        let (left, from_point) = (
-            rest.rest().len(),
-            self.middle.is_some() && !self.around_member,
-        );
-        match () {
-            () if stores && rest.take("STOREDIST") => self.store_distance = true,
-            () if left > 1 && !from_point && rest.take("FROMMEMBER") => {
-                self.middle = source.point(look, rest.expect()?)?;
-                self.around_member = true;
-            }
-            () if left > 2 && !self.around_member && rest.take("FROMLONLAT") => {
-                self.middle = Some(point(rest)?)
-            }
-            () if left > 2
-                && !matches!(self.shape, Some(SearchShape::Rectangle(..)))
-                && rest.take("BYRADIUS") =>
-            {
-                self.circle(rest)?;
-            }
-            () if left > 3
-                && !matches!(self.shape, Some(SearchShape::Circle(_)))
-                && rest.take("BYBOX") =>
-            {
-                self.rectangle(rest)?;
-            }
-            () => return Ok(false),
+        let left = rest.rest().len();
+        let from_point = self.middle.is_some() && !self.around_member;
+        if stores && rest.take("STOREDIST") {
+            self.store_distance = true;
+        } else if left > 1 && !from_point && rest.take("FROMMEMBER") {
+            self.middle = source.point(look, rest.expect()?)?;
+            self.around_member = true;
+        } else if left > 2 && !self.around_member && rest.take("FROMLONLAT") {
+            self.middle = Some(point(rest)?);
+        } else if left > 2
+            && !matches!(self.shape, Some(SearchShape::Rectangle(..)))
+            && rest.take("BYRADIUS")
+        {
+            self.circle(rest)?;
+        } else if left > 3
+            && !matches!(self.shape, Some(SearchShape::Circle(_)))
+            && rest.take("BYBOX")
+        {
+            self.rectangle(rest)?;
+        } else {
+            return Ok(false);
         }
         Ok(true)
     }
@@ -203,10 +203,12 @@ impl Asked {
         if rest.rest().len() < 2 {
             return Ok(false);
         }
-        self.store_distance = match () {
-            () if rest.take("STORE") => false,
-            () if rest.take("STOREDIST") => true,
-            () => return Ok(false),
+        self.store_distance = if rest.take("STORE") {
+            false
+        } else if rest.take("STOREDIST") {
+            true
+        } else {
+            return Ok(false);
         };
         self.target = Some(rest.expect()?.clone());
         Ok(true)

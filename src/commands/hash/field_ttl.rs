@@ -207,13 +207,14 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
             (Some("LT"), end) => end.is_none_or(|end| at < end),
             _ => true,
         };
-        match allowed {
-            false => Ok(REFUSED),
-            true => Ok(if end_at(draft, key, field, Deadline::At(at))? {
+        if allowed {
+            Ok(if end_at(draft, key, field, Deadline::At(at))? {
                 GONE
             } else {
                 DONE
-            }),
+            })
+        } else {
+            Ok(REFUSED)
         }
     })
 }
@@ -306,13 +307,14 @@ struct Setting<'a> {
 
 impl<'a> Setting<'a> {
     fn parse(call: &Call<'a>, now: u64) -> Result<Setting<'a>, CommandError> {
-        let (mut there, mut ttl, mut rest) = (None, None, call.cursor(2));
+        let mut there = None;
+        let mut ttl = None;
+        let mut rest = call.cursor(2);
         let arity = || wrong_arity(&call.spec.full_name());
         while !rest.take("FIELDS") {
             let word = rest.next_arg().ok_or_else(arity)?;
-            let (when, is) = (When::option(word), |name: &str| {
-                word.eq_ignore_ascii_case(name.as_bytes())
-            });
+            let when = When::option(word);
+            let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
             if is("FXX") || is("FNX") {
                 if there.replace(is("FXX")).is_some() {
                     return Err("ERR Only one of FXX or FNX arguments can be specified".into());
@@ -335,10 +337,8 @@ impl<'a> Setting<'a> {
             .next_arg()
             .filter(|_| rest.rest().len() >= 2)
             .ok_or_else(arity)?;
-        let (count, pairs) = (
-            counted(count).ok_or("ERR invalid number of fields")?,
-            rest.rest(),
-        );
+        let count = counted(count).ok_or("ERR invalid number of fields")?;
+        let pairs = rest.rest();
         if count.checked_mul(2) != Some(pairs.len()) {
             return Err(arity());
         }

@@ -28,14 +28,15 @@ pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
 /// First and number of the elements from `start` to `stop`, both included and from the end if negative; as many as there
 /// are among `count`.
 fn between(start: i64, stop: i64, count: u64) -> (u64, u64) {
-    let from_front = |index: i64| match index < 0 {
-        true => i128::from(count) + i128::from(index),
-        false => i128::from(index),
+    let from_front = |index: i64| {
+        if index < 0 {
+            i128::from(count) + i128::from(index)
+        } else {
+            i128::from(index)
+        }
     };
-    let (first, behind) = (
-        from_front(start).max(0),
-        (from_front(stop) + 1).min(i128::from(count)),
-    );
+    let first = from_front(start).max(0);
+    let behind = (from_front(stop) + 1).min(i128::from(count));
     if first >= behind {
         (0, 0)
     } else {
@@ -138,10 +139,12 @@ fn seek(
 
 pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
     let (key, pivot) = (call.arg(1), call.arg(3));
-    let before = match () {
-        () if call.arg(2).eq_ignore_ascii_case(b"BEFORE") => true,
-        () if call.arg(2).eq_ignore_ascii_case(b"AFTER") => false,
-        () => return Err(SYNTAX.into()),
+    let before = if call.arg(2).eq_ignore_ascii_case(b"BEFORE") {
+        true
+    } else if call.arg(2).eq_ignore_ascii_case(b"AFTER") {
+        false
+    } else {
+        return Err(SYNTAX.into());
     };
     let Some(held) = draft.open(key, Kind::List)? else {
         return Ok(Reply::Int(0));
@@ -172,7 +175,9 @@ fn neighbours(
     pivot: &[u8],
     before: bool,
 ) -> Result<Option<Neighbours>, Fault> {
-    let (now, mut last, mut found) = (draft.now(), None, None);
+    let now = draft.now();
+    let mut last = None;
+    let mut found = None;
     walk(draft, key, held, End::Left, |element| {
         if let Some((_, next)) = &mut found {
             *next = Some(element.name);
@@ -205,10 +210,8 @@ pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
     let Some(held) = draft.open(key, Kind::List)? else {
         return Ok(Reply::Int(0));
     };
-    let (from, most) = (
-        if count < 0 { End::Right } else { End::Left },
-        count.unsigned_abs(),
-    );
+    let from = if count < 0 { End::Right } else { End::Left };
+    let most = count.unsigned_abs();
     let mut found = Vec::new();
     seek(draft, (key, held), from, wanted, u64::MAX, |element, _| {
         found.push(element);
@@ -259,14 +262,12 @@ struct Search {
 
 impl Search {
     fn parse(call: &Call) -> Result<Search, CommandError> {
-        let (mut search, mut rest) = (
-            Search {
-                rank: 1,
-                count: None,
-                most: u64::MAX,
-            },
-            call.cursor(3),
-        );
+        let mut search = Search {
+            rank: 1,
+            count: None,
+            most: u64::MAX,
+        };
+        let mut rest = call.cursor(3);
         let positive = |arg: &Bytes, refusal: &'static str| {
             int(arg)
                 .ok()
@@ -275,16 +276,15 @@ impl Search {
         };
         while let Some(option) = rest.next_arg() {
             let value = rest.expect()?;
-            match () {
-                () if option.eq_ignore_ascii_case(b"RANK") => search.rank = within_signs(value)?,
-                () if option.eq_ignore_ascii_case(b"COUNT") => {
-                    search.count = Some(positive(value, "ERR COUNT can't be negative")?);
-                }
-                () if option.eq_ignore_ascii_case(b"MAXLEN") => {
-                    let most = positive(value, "ERR MAXLEN can't be negative")?;
-                    search.most = if most == 0 { u64::MAX } else { most };
-                }
-                () => return Err(SYNTAX.into()),
+            if option.eq_ignore_ascii_case(b"RANK") {
+                search.rank = within_signs(value)?;
+            } else if option.eq_ignore_ascii_case(b"COUNT") {
+                search.count = Some(positive(value, "ERR COUNT can't be negative")?);
+            } else if option.eq_ignore_ascii_case(b"MAXLEN") {
+                let most = positive(value, "ERR MAXLEN can't be negative")?;
+                search.most = if most == 0 { u64::MAX } else { most };
+            } else {
+                return Err(SYNTAX.into());
             }
             if search.rank == 0 {
                 return Err(
@@ -300,7 +300,8 @@ impl Search {
 
 pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
     let (key, search) = (call.arg(1), Search::parse(call)?);
-    let (mut skipped, mut indexes) = (search.rank.unsigned_abs() - 1, Vec::new());
+    let mut skipped = search.rank.unsigned_abs() - 1;
+    let mut indexes = Vec::new();
     let most = search.count.unwrap_or(1);
     if let Some(held) = view.open(key, Kind::List)? {
         let from = if search.rank < 0 {

@@ -272,9 +272,11 @@ pub(super) fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
 
 /// `LEFT` or `RIGHT`.
 fn end_of(arg: &Bytes) -> Result<End, CommandError> {
-    match () {
-        () if arg.eq_ignore_ascii_case(b"LEFT") => Ok(End::Left),
-        () if arg.eq_ignore_ascii_case(b"RIGHT") => Ok(End::Right),
-        () => Err(SYNTAX.into()),
+    if arg.eq_ignore_ascii_case(b"LEFT") {
+        Ok(End::Left)
+    } else if arg.eq_ignore_ascii_case(b"RIGHT") {
+        Ok(End::Right)
+    } else {
+        Err(SYNTAX.into())
     }
 }

@@ -219,7 +219,8 @@ impl<'a> Counted<'a> {
             .and_then(|count| call.args.get(at + 1..(at + 1).checked_add(count)?));
         let keys = keys.ok_or(SYNTAX)?;
         let mut rest = call.cursor(at + 1 + keys.len());
-        let (end, mut count) = (end_of(rest.expect()?)?, None);
+        let end = end_of(rest.expect()?)?;
+        let mut count = None;
         while !rest.rest().is_empty() {
             if count.is_some() || !rest.take("COUNT") {
                 return Err(SYNTAX.into());

@@ -260,12 +260,13 @@ fn unblock(call: &Call, _: &Session, host: &dyn Host) -> Answer {
 }
 
 fn tracking(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    match on_or_off(call.arg(2))? {
-        false => Ok(Reply::ok()),
-        true => Err(
+    if on_or_off(call.arg(2))? {
+        Err(
             "ERR CLIENT TRACKING is not supported: values must not be cached on the strength of it"
                 .into(),
-        ),
+        )
+    } else {
+        Ok(Reply::ok())
     }
 }
 

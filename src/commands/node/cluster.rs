@@ -309,14 +309,15 @@ fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 fn is_known(call: &Call, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     in_cluster_mode(session)?;
     let id = call.arg(2);
-    match host
+    if host
         .cluster()
         .nodes
         .iter()
         .any(|node| id == node.id.as_bytes())
     {
-        true => Ok(()),
-        false => Err(format!("ERR Unknown node {}", String::from_utf8_lossy(id)).into()),
+        Ok(())
+    } else {
+        Err(format!("ERR Unknown node {}", String::from_utf8_lossy(id)).into())
     }
 }
 
@@ -339,12 +340,13 @@ fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandE
 
 /// A node's host as a client is told it: one that does not know its own is where the client reached it.
 pub(super) fn host_of<'a>(node: &'a ClusterNode, session: &'a Session) -> &'a str {
-    match node.host.is_empty() && node.myself {
-        true => session
+    if node.host.is_empty() && node.myself {
+        session
             .laddr
             .rsplit_once(':')
-            .map_or("", |(host, _)| host.trim_matches(['[', ']'])),
-        false => &node.host,
+            .map_or("", |(host, _)| host.trim_matches(['[', ']']))
+    } else {
+        &node.host
     }
 }
 
@@ -664,10 +666,8 @@ mod tests {
             ("BUMPEPOCH", "LAYOUT"),
             ("SET-CONFIG-EPOCH 1", "LAYOUT"),
         ] {
-            let (answer, name) = (
-                bench.run(&format!("CLUSTER {command}")),
-                command.split(' ').next().unwrap(),
-            );
+            let answer = bench.run(&format!("CLUSTER {command}"));
+            let name = command.split(' ').next().unwrap();
             let reason = answer
                 .strip_prefix(&format!("-ERR CLUSTER {name} is not supported: "))
                 .unwrap_or_default();

@@ -164,7 +164,9 @@ fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 }
 
 fn list(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
-    let (mut cursor, mut pattern, mut with_code) = (call.cursor(2), None, false);
+    let mut cursor = call.cursor(2);
+    let mut pattern = None;
+    let mut with_code = false;
     while !cursor.rest().is_empty() {
         if !with_code && cursor.take("withcode") {
             with_code = true;

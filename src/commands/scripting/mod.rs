@@ -148,9 +148,10 @@ pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 
 fn called(call: &Call) -> Result<ScriptCall, CommandError> {
     let keys = keys_of(call.args)?;
-    let script = match call.spec.name.starts_with("EVALSHA") {
-        true => Script::Sha(sha_of(call.arg(1)).ok_or(NO_SCRIPT)?),
-        false => Script::Text(call.arg(1).clone()),
+    let script = if call.spec.name.starts_with("EVALSHA") {
+        Script::Sha(sha_of(call.arg(1)).ok_or(NO_SCRIPT)?)
+    } else {
+        Script::Text(call.arg(1).clone())
     };
     Ok(ScriptCall {
         script,
@@ -208,12 +209,11 @@ fn flush(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
 }
 
 fn debug(call: &Call, _: &Session, _: &dyn super::core::host::Host) -> super::Answer {
-    match call.arg(2).eq_ignore_ascii_case(b"no") {
-        true => Ok(crate::resp::Reply::ok()),
-        false => {
-            Err("ERR there is no debugger for scripts here: run them against a redis-server to step through them"
+    if call.arg(2).eq_ignore_ascii_case(b"no") {
+        Ok(crate::resp::Reply::ok())
+    } else {
+        Err("ERR there is no debugger for scripts here: run them against a redis-server to step through them"
                 .into())
-        }
     }
 }
 

@@ -173,7 +173,8 @@ fn among(
 }
 
 fn union(look: &mut impl Look, sets: &Sets) -> Result<Vec<Element>, CommandError> {
-    let (mut names, mut found) = (BTreeSet::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut found = Vec::new();
     for (key, held) in sets {
         let Some(held) = held else { continue };
         look.each(key, *held, |element| {

@@ -109,13 +109,12 @@ impl Options {
         if self.about || (operator == b"=" && at + 1 < call.args.len()) {
             at += 1;
         }
-        self.stay = Some(match by_length {
-            true => {
-                let count = u64::try_from(int(call.arg(at))?)
-                    .map_err(|_| "ERR The MAXLEN argument must be >= 0.")?;
-                Stay::Last(count)
-            }
-            false => Stay::From(Id::parse(call.arg(at), 0)?),
+        self.stay = Some(if by_length {
+            let count = u64::try_from(int(call.arg(at))?)
+                .map_err(|_| "ERR The MAXLEN argument must be >= 0.")?;
+            Stay::Last(count)
+        } else {
+            Stay::From(Id::parse(call.arg(at), 0)?)
         });
         Ok(at)
     }
@@ -182,12 +181,13 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
     if wanted == Wanted::Exactly(Id::MIN) {
         return Err("ERR The ID specified in XADD must be greater than 0-0".into());
     }
-    let mut stream = match options.no_stream {
-        false => Opened::begin(draft, key)?,
-        true => match Opened::change(draft, key)? {
+    let mut stream = if options.no_stream {
+        match Opened::change(draft, key)? {
             Some(stream) => stream,
             None => return Ok(Reply::Nil),
-        },
+        }
+    } else {
+        Opened::begin(draft, key)?
     };
     if stream.log.last == Id::MAX {
         return Err(
@@ -252,7 +252,8 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
         return Ok(0);
     }
     let stays = |id: Id| matches!(trim.stay, Stay::From(first) if id >= first);
-    let (mut going, mut first) = (Vec::new(), Id::MIN);
+    let mut going = Vec::new();
+    let mut first = Id::MIN;
     stream.walk(
         draft,
         (Id::MIN, Id::MAX),

@@ -22,7 +22,8 @@ struct Options {
 
 impl Options {
     fn parse(call: &Call) -> Result<Options, CommandError> {
-        let (mut options, mut rest) = (Options::default(), call.cursor(5));
+        let mut options = Options::default();
+        let mut rest = call.cursor(5);
         while !rest.rest().is_empty() {
             if call.spec.name == "CREATE" && rest.take("MKSTREAM") {
                 options.make = true;

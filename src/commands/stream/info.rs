@@ -41,7 +41,8 @@ pub(super) fn consumers(call: &Call, view: &mut View) -> Answer {
 }
 
 pub(super) fn groups(call: &Call, view: &mut View) -> Answer {
-    let (stream, mut shown) = (existing(call, view)?, Vec::new());
+    let stream = existing(call, view)?;
+    let mut shown = Vec::new();
     for group in stream.groups(view)? {
         let count = stream.consumers(view, &group)?.len() as u64;
         let pending = stream.count_pending(view, &group)?;
@@ -125,10 +126,8 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
     let pending = pending_of(view, stream, group, None, count)?;
     let mut consumers = Vec::new();
     for (consumer, known) in stream.consumers(view, group)? {
-        let (own, owned) = (
-            pending_of(view, stream, group, Some(&consumer), count)?,
-            stream.count_owned(view, group, &consumer)?,
-        );
+        let own = pending_of(view, stream, group, Some(&consumer), count)?;
+        let owned = stream.count_owned(view, group, &consumer)?;
         consumers.push(Reply::map([
             ("name", Reply::Bulk(consumer)),
             ("seen-time", Reply::Int(signed(known.seen))),
@@ -160,10 +159,8 @@ fn pending_of(
     consumer: Option<&bytes::Bytes>,
     count: u64,
 ) -> Result<Reply, Fault> {
-    let (mut shown, mut pages) = (
-        Vec::new(),
-        PendingPages::new(group, consumer, Id::MIN, count),
-    );
+    let mut shown = Vec::new();
+    let mut pages = PendingPages::new(group, consumer, Id::MIN, count);
     while (shown.len() as u64) < count
         && let Some(page) = pages.next(view, stream)?
     {

@@ -347,7 +347,8 @@ fn xdel(call: &Call, draft: &mut Draft) -> Answer {
 
 fn xsetid(call: &Call, draft: &mut Draft) -> Answer {
     let (last, mut rest) = (Id::parse(call.arg(2), 0)?, call.cursor(3));
-    let (mut added, mut deleted) = (None, Id::MIN);
+    let mut added = None;
+    let mut deleted = Id::MIN;
     while let Some(word) = rest.next_arg() {
         if word.eq_ignore_ascii_case(b"ENTRIESADDED") {
             added = Some(
@@ -395,7 +396,8 @@ fn range(call: &Call, view: &mut View, way: Way) -> Answer {
         Id::parse_from(call.arg(first))?,
         Id::parse_until(call.arg(last))?,
     );
-    let (mut rest, mut count) = (call.cursor(4), None);
+    let mut rest = call.cursor(4);
+    let mut count = None;
     while let Some(word) = rest.next_arg() {
         if !word.eq_ignore_ascii_case(b"COUNT") {
             return Err(SYNTAX.into());
@@ -459,7 +461,9 @@ fn entries(
     way: Way,
     count: u64,
 ) -> Result<Vec<Reply>, CommandError> {
-    let (mut found, mut left, now) = (Vec::new(), count, view.now());
+    let mut found = Vec::new();
+    let mut left = count;
+    let now = view.now();
     stream.walk(view, span, way, count, |id, entry| {
         found.extend(shown(id, entry, now));
         left -= 1;

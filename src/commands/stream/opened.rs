@@ -273,7 +273,8 @@ impl<'k> Opened<'k> {
         &self,
         look: &mut impl Look,
     ) -> Result<Vec<(Bytes, Sides<ConsumerGroup>)>, Fault> {
-        let (now, mut groups) = (look.now(), Vec::new());
+        let now = look.now();
+        let mut groups = Vec::new();
         self.beside(
             look,
             Tag::STREAM_SIDE,
@@ -365,7 +366,8 @@ impl<'k> Opened<'k> {
         look: &mut impl Look,
         group: &ConsumerGroup,
     ) -> Result<Vec<(Bytes, Consumer)>, Fault> {
-        let (now, mut consumers) = (look.now(), Vec::new());
+        let now = look.now();
+        let mut consumers = Vec::new();
         self.beside(
             look,
             Tag::STREAM_SIDE,
@@ -605,7 +607,9 @@ impl<'a> PendingPages<'a> {
         let Some(from) = self.next else {
             return Ok(None);
         };
-        let (mut page, size, now) = (Vec::new(), self.size, look.now());
+        let mut page = Vec::new();
+        let size = self.size;
+        let now = look.now();
         match self.consumer {
             None => stream.beside(
                 look,

@@ -42,7 +42,8 @@ struct Asked<'a> {
 
 impl<'a> Asked<'a> {
     fn parse(call: &Call<'a>) -> Result<Asked<'a>, CommandError> {
-        let (mut at, mut idle) = (3, 0);
+        let mut at = 3;
+        let mut idle = 0;
         if call.arg(3).eq_ignore_ascii_case(b"IDLE") {
             idle = call.int(4)?;
             if call.args.len() < 8 {
@@ -51,10 +52,8 @@ impl<'a> Asked<'a> {
             at = 5;
         }
         let count = u64::try_from(call.int(at + 2)?).unwrap_or(0);
-        let (from, until) = (
-            Id::parse_from(call.arg(at))?,
-            Id::parse_until(call.arg(at + 1))?,
-        );
+        let from = Id::parse_from(call.arg(at))?;
+        let until = Id::parse_until(call.arg(at + 1))?;
         Ok(Asked {
             idle,
             from,
@@ -92,7 +91,8 @@ fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
             Reply::NilArray,
         ]));
     };
-    let (mut sum, mut consumers) = (0, Vec::new());
+    let mut sum = 0;
+    let mut consumers = Vec::new();
     for (name, _) in stream.consumers(view, group)? {
         let count = stream.count_owned(view, group, &name)?;
         if count > 0 {
@@ -112,7 +112,8 @@ fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
 }
 
 fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked) -> Answer {
-    let (now, mut found) = (view.now(), Vec::new());
+    let now = view.now();
+    let mut found = Vec::new();
     let mut pages = PendingPages::new(group, asked.consumer, asked.from, asked.count);
     while let Some(page) = pages.next(view, stream)? {
         for (id, pending) in page {
@@ -159,24 +160,24 @@ impl Claim {
                 int(call.arg(at + 1))
                     .map_err(|_| format!("ERR Invalid {what} option argument for XCLAIM"))
             };
-            match () {
-                () if is("FORCE") => claim.force = true,
-                () if is("JUSTID") => claim.just_id = true,
-                () if is("IDLE") && has_value => {
-                    claim.delivered = Some(signed(now).wrapping_sub(number("IDLE")?))
-                }
-                () if is("TIME") && has_value => claim.delivered = Some(number("TIME")?),
-                () if is("RETRYCOUNT") && has_value => {
-                    claim.times = u64::try_from(number("RETRYCOUNT")?).ok()
-                }
-                () if is("LASTID") && has_value => claim.last = Id::parse(call.arg(at + 1), 0)?,
-                () => {
-                    return Err(format!(
-                        "ERR Unrecognized XCLAIM option '{}'",
-                        quoted(word, usize::MAX)
-                    )
-                    .into());
-                }
+            if is("FORCE") {
+                claim.force = true;
+            } else if is("JUSTID") {
+                claim.just_id = true;
+            } else if is("IDLE") && has_value {
+                claim.delivered = Some(signed(now).wrapping_sub(number("IDLE")?));
+            } else if is("TIME") && has_value {
+                claim.delivered = Some(number("TIME")?);
+            } else if is("RETRYCOUNT") && has_value {
+                claim.times = u64::try_from(number("RETRYCOUNT")?).ok();
+            } else if is("LASTID") && has_value {
+                claim.last = Id::parse(call.arg(at + 1), 0)?;
+            } else {
+                return Err(format!(
+                    "ERR Unrecognized XCLAIM option '{}'",
+                    quoted(word, usize::MAX)
+                )
+                .into());
             }
             at += if is("FORCE") || is("JUSTID") { 1 } else { 2 };
         }
@@ -235,9 +236,10 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
             },
         )?;
         group.hold(id);
-        match claim.just_id {
-            true => claimed.push(id.reply()),
-            false => claimed.extend(shown(id, &entry, now)),
+        if claim.just_id {
+            claimed.push(id.reply())
+        } else {
+            claimed.extend(shown(id, &entry, now))
         }
     }
     if group != before {
@@ -269,7 +271,9 @@ const LOOKED_AT: u64 = 10;
 pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
     let consumer = call.arg(3);
     let (least_idle, from) = (least_idle(call)?, Id::parse_from(call.arg(5))?);
-    let (mut count, mut just_id, mut rest) = (100, false, call.cursor(6));
+    let mut count = 100;
+    let mut just_id = false;
+    let mut rest = call.cursor(6);
     while let Some(word) = rest.next_arg() {
         match word.eq_ignore_ascii_case(b"COUNT") {
             true if !rest.rest().is_empty() => count = count_of(rest.expect()?)?,
@@ -314,7 +318,8 @@ impl Taking<'_> {
         from: Id,
         count: u64,
     ) -> Result<Id, Fault> {
-        let (mut looked_at, mut left) = (0, count);
+        let mut looked_at = 0;
+        let mut left = count;
         let mut pages = PendingPages::new(self.group, None, from, count);
         while let Some(page) = pages.next(draft, stream)? {
             for (id, pending) in page {
@@ -356,9 +361,10 @@ impl Taking<'_> {
             times,
         };
         stream.put_pending(draft, self.group, id, &taken)?;
-        match self.just_id {
-            true => self.claimed.push(id.reply()),
-            false => self.claimed.extend(shown(id, &entry, now)),
+        if self.just_id {
+            self.claimed.push(id.reply());
+        } else {
+            self.claimed.extend(shown(id, &entry, now));
         }
         Ok(true)
     }

@@ -176,10 +176,8 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
 
 pub(super) fn xread(call: &Call, view: &mut View) -> Answer {
     let asked = Reading::parse(call)?;
-    let (mut opened, mut ids) = (
-        Vec::with_capacity(asked.streams),
-        Vec::with_capacity(asked.streams),
-    );
+    let mut opened = Vec::with_capacity(asked.streams);
+    let mut ids = Vec::with_capacity(asked.streams);
     for (key, id) in asked.each() {
         let stream = Opened::read(view, key)?;
         let behind = match id.as_ref() {
@@ -298,7 +296,9 @@ impl Reader<'_, '_> {
     /// Delivers what nobody of the group has had.
     fn deliver(&self, draft: &mut Draft) -> Result<Vec<Reply>, Fault> {
         let (stream, now) = (self.stream, draft.now());
-        let (mut group, mut given, mut found) = (self.group.clone(), Vec::new(), Vec::new());
+        let mut group = self.group.clone();
+        let mut given = Vec::new();
+        let mut found = Vec::new();
         if let Some(from) = group.last.next().filter(|_| group.last < stream.log.last) {
             stream.walk(
                 draft,
@@ -357,8 +357,10 @@ impl Reader<'_, '_> {
 
     /// Delivers what the consumer has once more.
     fn deliver_again(&self, draft: &mut Draft, behind: Id) -> Result<Vec<Reply>, Fault> {
-        let (stream, mut found, mut left, now) =
-            (self.stream, Vec::new(), self.asked.count, draft.now());
+        let stream = self.stream;
+        let mut found = Vec::new();
+        let mut left = self.asked.count;
+        let now = draft.now();
         let from = behind.next().unwrap_or(Id::MAX);
         let mut pages = PendingPages::new(&self.group, Some(self.consumer), from, self.asked.count);
         while left > 0

@@ -32,10 +32,8 @@ fn slice(text: &Bytes, start: i64, end: i64) -> Bytes {
             at
         }
     };
-    let (start, after) = (
-        from_front(start),
-        from_front(end).saturating_add(1).min(len),
-    );
+    let start = from_front(start);
+    let after = from_front(end).saturating_add(1).min(len);
     match (usize::try_from(start), usize::try_from(after)) {
         (Ok(start), Ok(after)) if start < after => text.slice(start..after),
         _ => Bytes::new(),

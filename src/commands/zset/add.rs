@@ -35,14 +35,20 @@ impl Conditions {
     pub fn parse(rest: &mut Cursor) -> Conditions {
         let mut asked = Conditions::default();
         loop {
-            match () {
-                () if rest.take("NX") => asked.nx = true,
-                () if rest.take("XX") => asked.xx = true,
-                () if rest.take("GT") => asked.gt = true,
-                () if rest.take("LT") => asked.lt = true,
-                () if rest.take("CH") => asked.changed = true,
-                () if rest.take("INCR") => asked.increment = true,
-                () => return asked,
+            if rest.take("NX") {
+                asked.nx = true;
+            } else if rest.take("XX") {
+                asked.xx = true;
+            } else if rest.take("GT") {
+                asked.gt = true;
+            } else if rest.take("LT") {
+                asked.lt = true;
+            } else if rest.take("CH") {
+                asked.changed = true;
+            } else if rest.take("INCR") {
+                asked.increment = true;
+            } else {
+                return asked;
             }
         }
     }
@@ -51,12 +57,16 @@ impl Conditions {
     pub fn parse_for_places(rest: &mut Cursor) -> Result<Conditions, CommandError> {
         let mut asked = Conditions::default();
         loop {
-            match () {
-                () if rest.take("NX") => asked.nx = true,
-                () if rest.take("XX") => asked.xx = true,
-                () if rest.take("CH") => asked.changed = true,
-                () if asked.nx && asked.xx => return Err(SYNTAX.into()),
-                () => return Ok(asked),
+            if rest.take("NX") {
+                asked.nx = true;
+            } else if rest.take("XX") {
+                asked.xx = true;
+            } else if rest.take("CH") {
+                asked.changed = true;
+            } else if asked.nx && asked.xx {
+                return Err(SYNTAX.into());
+            } else {
+                return Ok(asked);
             }
         }
     }
@@ -70,17 +80,14 @@ impl Conditions {
             increment,
             ..
         } = self;
-        match () {
-            () if nx && xx => {
-                Err("ERR XX and NX options at the same time are not compatible".into())
-            }
-            () if (gt || lt) && nx || gt && lt => {
-                Err("ERR GT, LT, and/or NX options at the same time are not compatible".into())
-            }
-            () if increment && pairs > 1 => {
-                Err("ERR INCR option supports a single increment-element pair".into())
-            }
-            () => Ok(()),
+        if nx && xx {
+            Err("ERR XX and NX options at the same time are not compatible".into())
+        } else if (gt || lt) && nx || gt && lt {
+            Err("ERR GT, LT, and/or NX options at the same time are not compatible".into())
+        } else if increment && pairs > 1 {
+            Err("ERR INCR option supports a single increment-element pair".into())
+        } else {
+            Ok(())
         }
     }
 
@@ -114,7 +121,8 @@ pub fn zadd(call: &Call, draft: &mut Draft) -> Answer {
 /// Writes scores; answers how many members are new, or have another score as well if that was asked for.
 pub fn add(draft: &mut Draft, key: &[u8], scored: &[(f64, &Bytes)], asked: Conditions) -> Answer {
     draft.begin(key, Kind::Zset)?;
-    let (mut added, mut changed) = (0, 0);
+    let mut added = 0;
+    let mut changed = 0;
     for (score, member) in scored {
         // An unchanged score is written anew too, so that a concurrent removal spares the member.
         let before = draft.score_element(key, &name_of(member), |now| {

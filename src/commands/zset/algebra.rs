@@ -137,29 +137,23 @@ impl<'a> Asked<'a> {
             with_scores: false,
             limit: 0,
         };
-        let (mut rest, weighs) = (
-            call.cursor(end),
-            operation != Operation::Diff && answers != Answers::Count,
-        );
+        let mut rest = call.cursor(end);
+        let weighs = operation != Operation::Diff && answers != Answers::Count;
         while !rest.rest().is_empty() {
-            match () {
-                () if weighs && rest.rest().len() > count && rest.take("WEIGHTS") => {
-                    asked.weigh(&mut rest)?
-                }
-                () if weighs && rest.rest().len() > 1 && rest.take("AGGREGATE") => {
-                    asked.aggregate = aggregate(&mut rest)?;
-                }
-                () if answers == Answers::Members && rest.take("WITHSCORES") => {
-                    asked.with_scores = true
-                }
-                () if answers == Answers::Count && rest.rest().len() > 1 && rest.take("LIMIT") => {
-                    let limit = rest
-                        .expect_int()
-                        .ok()
-                        .and_then(|limit| u64::try_from(limit).ok());
-                    asked.limit = limit.ok_or("ERR LIMIT can't be negative")?;
-                }
-                () => return Err(SYNTAX.into()),
+            if weighs && rest.rest().len() > count && rest.take("WEIGHTS") {
+                asked.weigh(&mut rest)?;
+            } else if weighs && rest.rest().len() > 1 && rest.take("AGGREGATE") {
+                asked.aggregate = aggregate(&mut rest)?;
+            } else if answers == Answers::Members && rest.take("WITHSCORES") {
+                asked.with_scores = true;
+            } else if answers == Answers::Count && rest.rest().len() > 1 && rest.take("LIMIT") {
+                let limit = rest
+                    .expect_int()
+                    .ok()
+                    .and_then(|limit| u64::try_from(limit).ok());
+                asked.limit = limit.ok_or("ERR LIMIT can't be negative")?;
+            } else {
+                return Err(SYNTAX.into());
             }
         }
         Ok(asked)
@@ -218,14 +212,12 @@ impl<'a> Asked<'a> {
         first.each(look, |element, score| {
             left.push((element.name.clone(), number(first.weight * score)))
         })?;
-        let (mut found, most) = (
-            Vec::new(),
-            if self.limit == 0 {
-                u64::MAX
-            } else {
-                self.limit
-            },
-        );
+        let mut found = Vec::new();
+        let most = if self.limit == 0 {
+            u64::MAX
+        } else {
+            self.limit
+        };
         'members: for (name, mut score) in left {
             for other in others {
                 let Some(more) = other.weighted(look, &name)? else {
@@ -274,11 +266,14 @@ fn number(score: f64) -> f64 {
 }
 
 fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
-    match () {
-        () if rest.take("SUM") => Ok(Aggregate::Sum),
-        () if rest.take("MIN") => Ok(Aggregate::Min),
-        () if rest.take("MAX") => Ok(Aggregate::Max),
-        () => Err(SYNTAX.into()),
+    if rest.take("SUM") {
+        Ok(Aggregate::Sum)
+    } else if rest.take("MIN") {
+        Ok(Aggregate::Min)
+    } else if rest.take("MAX") {
+        Ok(Aggregate::Max)
+    } else {
+        Err(SYNTAX.into())
     }
 }
 

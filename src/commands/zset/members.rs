@@ -75,9 +75,10 @@ impl RankWindow {
                 from: &self.from,
                 to: self.to.as_deref(),
             };
-            let (page, next) = match self.back {
-                false => look.page_of(key, held, Tag::ZSET_INDEX, span, limit)?,
-                true => look.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?,
+            let (page, next) = if self.back {
+                look.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?
+            } else {
+                look.page_of(key, held, Tag::ZSET_INDEX, span, limit)?
             };
             let skipped = self.skip.min(page.len() as u64);
             self.skip -= skipped;
@@ -149,14 +150,13 @@ impl RankWindow {
             from: &self.from,
             to: self.to.as_deref(),
         };
-        let rows: Elements = match self.back {
-            false => Box::new(view.scroll(key, held, Tag::ZSET_INDEX, span)?),
-            true => Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?),
+        let rows: Elements = if self.back {
+            Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?)
+        } else {
+            Box::new(view.scroll(key, held, Tag::ZSET_INDEX, span)?)
         };
-        let (skip, take) = (
-            self.skip as usize,
-            usize::try_from(self.take).unwrap_or(usize::MAX),
-        );
+        let skip = self.skip as usize;
+        let take = usize::try_from(self.take).unwrap_or(usize::MAX);
         Ok(Box::new(rows.skip(skip).take(take)))
     }
 
@@ -181,10 +181,11 @@ impl RankWindow {
         };
         self.skip = 0;
         let within = place >= self.from && self.to.as_ref().is_none_or(|to| place < *to);
-        match self.back {
+        if self.back {
             // The place itself is among them.
-            true => self.to = Some([&place[..], &[0]].concat().into()),
-            false => self.from = place,
+            self.to = Some([&place[..], &[0]].concat().into());
+        } else {
+            self.from = place;
         }
         Ok(within)
     }
@@ -205,13 +206,14 @@ pub fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Repl
 
 /// Members in order, with or without their scores.
 pub fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
-    match with_scores {
-        true => Reply::Pairs(members.into_iter().map(Scored::pair).collect()),
-        false => Reply::Array(
+    if with_scores {
+        Reply::Pairs(members.into_iter().map(Scored::pair).collect())
+    } else {
+        Reply::Array(
             members
                 .into_iter()
                 .map(|scored| Reply::Bulk(scored.member))
                 .collect(),
-        ),
+        )
     }
 }

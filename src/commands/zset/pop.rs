@@ -80,10 +80,12 @@ impl<'a> Popping<'a> {
             .ok_or(SYNTAX)?;
         let keys = call.args.get(at + 1..end).ok_or(SYNTAX)?;
         let mut rest = call.cursor(end);
-        let max = match () {
-            () if rest.take("MIN") => false,
-            () if rest.take("MAX") => true,
-            () => return Err(SYNTAX.into()),
+        let max = if rest.take("MIN") {
+            false
+        } else if rest.take("MAX") {
+            true
+        } else {
+            return Err(SYNTAX.into());
         };
         let mut count = None;
         if rest.rest().len() > 1 && rest.take("COUNT") {

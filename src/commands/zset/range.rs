@@ -283,17 +283,22 @@ impl Asked {
         stores: bool,
     ) -> Result<Asked, CommandError> {
         let (mut by, mut back) = own.map_or((None, false), |(by, back)| (Some(by), back));
-        let (mut limit, mut with_scores, mut rest) = ((0, -1), false, call.cursor(at + 3));
+        let mut limit = (0, -1);
+        let mut with_scores = false;
+        let mut rest = call.cursor(at + 3);
         while !rest.rest().is_empty() {
-            match () {
-                () if !stores && rest.take("WITHSCORES") => with_scores = true,
-                () if rest.rest().len() > 2 && rest.take("LIMIT") => {
-                    limit = (rest.expect_int()?, rest.expect_int()?)
-                }
-                () if own.is_none() && !back && rest.take("REV") => back = true,
-                () if by.is_none() && rest.take("BYLEX") => by = Some(By::Member),
-                () if by.is_none() && rest.take("BYSCORE") => by = Some(By::Score),
-                () => return Err(SYNTAX.into()),
+            if !stores && rest.take("WITHSCORES") {
+                with_scores = true;
+            } else if rest.rest().len() > 2 && rest.take("LIMIT") {
+                limit = (rest.expect_int()?, rest.expect_int()?);
+            } else if own.is_none() && !back && rest.take("REV") {
+                back = true;
+            } else if by.is_none() && rest.take("BYLEX") {
+                by = Some(By::Member);
+            } else if by.is_none() && rest.take("BYSCORE") {
+                by = Some(By::Score);
+            } else {
+                return Err(SYNTAX.into());
             }
         }
         let by = by.unwrap_or(By::Rank);

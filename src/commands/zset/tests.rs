@@ -16,14 +16,15 @@ fn score_of(member: i64) -> i64 {
 /// What Redis would answer, of these members in order.
 fn expected(members: &[i64], with_scores: bool) -> Reply {
     let name = |member: &i64| Reply::bulk(format!("m{member:03}"));
-    match with_scores {
-        true => Reply::Pairs(
+    if with_scores {
+        Reply::Pairs(
             members
                 .iter()
                 .map(|m| (name(m), Reply::Double(score_of(*m) as f64)))
                 .collect(),
-        ),
-        false => Reply::Array(members.iter().map(name).collect()),
+        )
+    } else {
+        Reply::Array(members.iter().map(name).collect())
     }
 }
 
@@ -67,7 +68,8 @@ fn ranges_of_any_length_are_written_alike() {
                     if with_scores { " WITHSCORES" } else { "" }
                 );
                 for protocol in [Protocol::Resp2, Protocol::Resp3] {
-                    let (mut wanted, mut found) = (BytesMut::new(), BytesMut::new());
+                    let mut wanted = BytesMut::new();
+                    let mut found = BytesMut::new();
                     encode(&expected(members, with_scores), protocol, &mut wanted);
                     match replica.run(&line) {
                         Reply::Long(reply) => {

@@ -176,7 +176,8 @@ impl Connection {
             .here()
             .output_bytes
             .add(self.output.len() as u64);
-        let (size, mut written) = (self.output.len(), 0);
+        let size = self.output.len();
+        let mut written = 0;
         for (place, protocol, long) in std::mem::take(&mut self.long) {
             self.exchange
                 .unsent
@@ -219,7 +220,8 @@ impl Connection {
         long: &Long,
     ) -> Result<(), End> {
         let env = self.server.node().coordinator.env.clone();
-        let (mut part, mut more) = (BytesMut::new(), true);
+        let mut part = BytesMut::new();
+        let mut more = true;
         let shape = long.shape();
         shape.put_head(
             count(&*env, long).await.ok_or(End::Gone)?,
@@ -288,10 +290,10 @@ impl Connection {
             self.go_on(stream).await?;
             self.input.clear();
         }
-        match self.session.closing {
-            true if self.ends_node() => {}
-            true => drop(stream.shutdown().await),
-            false => see_out(stream).await,
+        if !self.session.closing {
+            see_out(stream).await;
+        } else if !self.ends_node() {
+            drop(stream.shutdown().await);
         }
         Ok(())
     }

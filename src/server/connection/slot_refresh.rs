@@ -57,9 +57,10 @@ impl SlotRefresh {
             return true;
         };
         let waited = now.saturating_duration_since(last);
-        match told == hash {
-            true => waited >= AGAIN * 2_u32.saturating_pow(times - 1),
-            false => waited >= TIMEOUT || now.saturating_duration_since(since) >= CALM,
+        if told == hash {
+            waited >= AGAIN * 2_u32.saturating_pow(times - 1)
+        } else {
+            waited >= TIMEOUT || now.saturating_duration_since(since) >= CALM
         }
     }
 
@@ -148,8 +149,9 @@ mod tests {
 
     /// When a connection is told that has a command each millisecond, until it is told enough.
     fn told(hash: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (began, mut slot_refresh, mut told) =
-            (Instant::now(), SlotRefresh::default(), Vec::new());
+        let began = Instant::now();
+        let mut slot_refresh = SlotRefresh::default();
+        let mut told = Vec::new();
         for n in 0..100_000 {
             let now = began + Duration::from_millis(n);
             if slot_refresh.is_due(hash(n), now) {

@@ -372,9 +372,10 @@ impl Connection {
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
-            all.push(match queued.is_data() {
-                true => replies.next().unwrap_or(Reply::Nil),
-                false => self.run_queued(node, queued).await.0.reply,
+            all.push(if queued.is_data() {
+                replies.next().unwrap_or(Reply::Nil)
+            } else {
+                self.run_queued(node, queued).await.0.reply
             });
         }
         Some((
@@ -398,8 +399,10 @@ impl Connection {
         if let Some(finished) = changed(node, self.session.quorum, &watched).await {
             return (finished, None);
         }
-        let (mut done, mut last) = (Vec::with_capacity(queue.len()), None);
-        let (mut waiting, mut taken) = (Vec::new(), HashSet::new());
+        let mut done = Vec::with_capacity(queue.len());
+        let mut last = None;
+        let mut waiting = Vec::new();
+        let mut taken = HashSet::new();
         for queued in queue {
             let keys = touched(queued.spec, &queued.args);
             let may_overlap = keys

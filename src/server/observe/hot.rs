@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_key_with_a_part_of_the_load_is_found_among_thousands_and_forgotten_when_it_cools() {
-        let (hot, start) = (HotKeys::default(), Instant::now());
+        let hot = HotKeys::default();
+        let start = Instant::now();
         for round in 0..6_000u32 {
             let key = if round % 10 == 0 {
                 "hot".to_owned()

@@ -103,7 +103,8 @@ impl Server {
 
     /// How long the commands of a class took.
     fn timings(&self, class: &str) -> Timings {
-        let (mut counts, mut micros) = ([0; BUCKETS_US.len() + 1], 0);
+        let mut counts = [0; BUCKETS_US.len() + 1];
+        let mut micros = 0;
         for (_, stats) in self
             .stats
             .commands()
@@ -336,11 +337,9 @@ impl Server {
         let replica = self.node().replica().clone();
         let committer = replica.committer();
         let totals = committer.totals();
-        let (synced, committed, last) = (
-            committer.synced().0,
-            committer.committed().0,
-            committer.last().0,
-        );
+        let synced = committer.synced().0;
+        let committed = committer.committed().0;
+        let last = committer.last().0;
         page.count(&m::COMMIT_BATCHES, &[], totals.batches);
         page.count(&m::COMMIT_ROWS, &[], totals.changes);
         page.count(&m::COMMIT_SYNCS, &[], totals.syncs);

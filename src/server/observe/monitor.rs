@@ -54,9 +54,10 @@ fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) ->
     );
     for (at, arg) in args.iter().enumerate() {
         line.push(' ');
-        match secret(at) {
-            true => quote(&slow::REDACTED, &mut line),
-            false => quote(arg, &mut line),
+        if secret(at) {
+            quote(&slow::REDACTED, &mut line)
+        } else {
+            quote(arg, &mut line)
         }
     }
     line.into()

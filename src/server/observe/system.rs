@@ -37,10 +37,8 @@ pub struct Process {
 impl Process {
     /// This process now.
     pub fn read() -> Process {
-        let (page, tick_us) = (
-            auxiliary(AT_PAGESZ, 4096),
-            1_000_000 / auxiliary(AT_CLKTCK, 100).max(1),
-        );
+        let page = auxiliary(AT_PAGESZ, 4096);
+        let tick_us = 1_000_000 / auxiliary(AT_CLKTCK, 100).max(1);
         let stat = text("/proc/self/stat");
         let [user, system, started] = stat_fields(&stat);
         let statm = text("/proc/self/statm");

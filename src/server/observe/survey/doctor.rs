@@ -201,23 +201,23 @@ fn health(survey: &Survey) -> Vec<Finding> {
 
 fn of_health(name: &str, own: &Own) -> Option<Finding> {
     let refused = own.text("writes_refused");
-    match () {
-        () if !refused.is_empty() => {
-            let advice = "make room or mend its disk: it goes on by itself; redynamo help RedynamoStoreFailed";
-            Some(bad(format!("{name} takes no writes: {refused}"), advice))
-        }
-        () if own.is("amnesiac") => {
-            let advice = "it gets it back from the other owners; keep those running until then";
-            Some(bad(
-                format!("{name} may have lost what it acknowledged, and does not count in quorums"),
-                advice,
-            ))
-        }
-        () if !own.is("ready") => Some(doubtful(
+    if !refused.is_empty() {
+        let advice =
+            "make room or mend its disk: it goes on by itself; redynamo help RedynamoStoreFailed";
+        Some(bad(format!("{name} takes no writes: {refused}"), advice))
+    } else if own.is("amnesiac") {
+        let advice = "it gets it back from the other owners; keep those running until then";
+        Some(bad(
+            format!("{name} may have lost what it acknowledged, and does not count in quorums"),
+            advice,
+        ))
+    } else if !own.is("ready") {
+        Some(doubtful(
             format!("{name} catches up with the others and coordinates nothing yet"),
             "wait",
-        )),
-        () => None,
+        ))
+    } else {
+        None
     }
 }
 

@@ -37,11 +37,14 @@ pub const COLUMNS: [Column; 11] = [
 
 /// How a node is, in a word or two.
 fn state(own: &Own) -> &'static str {
-    match () {
-        () if !own.text("writes_refused").is_empty() => "read only",
-        () if own.is("amnesiac") => "recovering",
-        () if !own.is("ready") => "catching up",
-        () => "live",
+    if !own.text("writes_refused").is_empty() {
+        "read only"
+    } else if own.is("amnesiac") {
+        "recovering"
+    } else if !own.is("ready") {
+        "catching up"
+    } else {
+        "live"
     }
 }
 
