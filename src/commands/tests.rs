@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use super::core::spec::{Across, Flags, Handler, Keys};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use super::harness::TestReplica;

@@ -524,6 +524,8 @@ fn output_limit(values: &Values, class: &str) -> OutputLimit {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::super::Sources;
     use super::*;
     use std::sync::Arc;

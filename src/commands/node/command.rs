@@ -118,9 +118,7 @@ mod tests {
         assert!(
             bench
                 .run("COMMAND DOCS")
-                .starts_with(&format!("*{}\r\n", |call, _, host| host
-                    .describe_commands(CommandQuery::Count, call)
-                    * 2))
+                .starts_with(&format!("*{}\r\n", count * 2))
         );
         assert!(bench.run("COMMAND LIST").contains("\r\nclient|kill\r\n"));
     }
