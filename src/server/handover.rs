@@ -167,10 +167,13 @@ fn may_move(state: &ClientState) -> bool {
 /// brackets (go-redis), some none, and some end their host at the first colon.
 fn address_for(client: &Session, member: &Member) -> Option<String> {
     let Member { host, port, .. } = member;
-    match host.contains(':') {
-        true if is_redis_py(client) => Some(format!("{host}:{port}")),
-        true if client.is_by("node-redis") || client.is_by("Lettuce") => None,
-        _ => Some(member.client_addr()).filter(|_| !host.is_empty()),
+    let is_ipv6 = host.contains(':');
+    if is_ipv6 && is_redis_py(client) {
+        Some(format!("{host}:{port}"))
+    } else if is_ipv6 && (client.is_by("node-redis") || client.is_by("Lettuce")) {
+        None
+    } else {
+        Some(member.client_addr()).filter(|_| !host.is_empty())
     }
 }
 

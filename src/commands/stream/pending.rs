@@ -275,10 +275,12 @@ pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
     let mut just_id = false;
     let mut rest = call.cursor(6);
     while let Some(word) = rest.next_arg() {
-        match word.eq_ignore_ascii_case(b"COUNT") {
-            true if !rest.rest().is_empty() => count = count_of(rest.expect()?)?,
-            _ if word.eq_ignore_ascii_case(b"JUSTID") => just_id = true,
-            _ => return Err(SYNTAX.into()),
+        if word.eq_ignore_ascii_case(b"COUNT") && !rest.rest().is_empty() {
+            count = count_of(rest.expect()?)?;
+        } else if word.eq_ignore_ascii_case(b"JUSTID") {
+            just_id = true;
+        } else {
+            return Err(SYNTAX.into());
         }
     }
     let (stream, group) = existing(call, draft)?;
