@@ -15,9 +15,9 @@ use redynamo::commands::core::session::ClientMode;
 use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
 use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
-use redynamo::commands::scripting::verify::{forbidden, may_call, verify};
+use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
-use redynamo::commands::{Call, CommandError, Session, list, resolve};
+use redynamo::commands::{Call, CommandError, Prefixed, Session, list, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
 use redynamo::model::{
@@ -109,9 +109,10 @@ impl Rows {
                 for (row, cell) in
                     reindex::of_key(self, &head, clear.as_ref(), &[]).expect("rows in memory")
                 {
-                    match cell.is_empty() {
-                        true => self.cells.remove(&row),
-                        false => self.cells.insert(row, cell),
+                    if cell.is_empty() {
+                        self.cells.remove(&row)
+                    } else {
+                        self.cells.insert(row, cell)
                     };
                 }
                 let mut summary = summarize::recount(&before, &cell);
@@ -129,9 +130,10 @@ impl Rows {
                     .into_iter()
                     .for_each(|(row, cell)| drop(self.cells.insert(row, Arc::new(cell))));
             }
-            match cell.is_blank() {
-                true => self.cells.remove(row),
-                false => self.cells.insert(row.clone(), Arc::new(cell)),
+            if cell.is_blank() {
+                self.cells.remove(row)
+            } else {
+                self.cells.insert(row.clone(), Arc::new(cell))
             };
             keys.insert(head);
         }
@@ -152,9 +154,10 @@ impl Rows {
             summarize::count_row(&mut summary, &row, &self.shown(&row), |_, _| 0);
         }
         cell.set_summary(Some(Box::new(summary)));
-        match cell.is_blank() {
-            true => self.cells.remove(&head),
-            false => self.cells.insert(head, Arc::new(cell)),
+        if cell.is_blank() {
+            self.cells.remove(&head)
+        } else {
+            self.cells.insert(head, Arc::new(cell))
         };
     }
 }
@@ -195,7 +198,7 @@ pub type News = (Db, Bytes, RowChange);
 
 /// A replica of everything.
 pub struct TestReplica {
-    /// Who gives its dots.
+    /// The actor of its dots.
     pub actor: ActorId,
     /// Wall time in milliseconds.
     pub now: u64,
@@ -311,10 +314,7 @@ impl TestReplica {
                 })
             }
             Handler::Cluster(run) => self.sweep(run(&call, &self.session)?),
-            Handler::Prefix(run) => {
-                let (_, at) = run(&call)?;
-                self.answer(&args[at..])
-            }
+            Handler::Prefix(options) => self.answer(Prefixed::parse(&call, options)?.inner.args),
             Handler::Script(run) => self.script(run(&call)?, args),
             Handler::Session(run) => run(&call, &mut self.session, &self.host),
             Handler::Node(run) => run(&call, &self.session, &self.host),
@@ -602,7 +602,8 @@ impl TestReplica {
         if holds.kind().is_none() {
             return Ok(false);
         }
-        let (image, mut exported_elements) = (self.view(db, |view| view.image(key))?, Vec::new());
+        let image = self.view(db, |view| view.image(key))?;
+        let mut exported_elements = Vec::new();
         let mut from = Some(Bytes::new());
         while let Some(first) = from {
             let (page, next) = self.view(db, |view| view.exported_elements(key, &first))?;

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use super::core::spec::{Across, Flags, Handler, Keys};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use super::harness::TestReplica;
@@ -567,10 +569,8 @@ fn keys_stand_where_arguments_must() {
 #[test]
 fn flags_agree_with_how_a_command_runs() {
     for spec in everything() {
-        let (writes, reads) = (
-            spec.flags.has(Flags::WRITE),
-            spec.flags.has(Flags::READONLY),
-        );
+        let writes = spec.flags.has(Flags::WRITE);
+        let reads = spec.flags.has(Flags::READONLY);
         assert!(!(writes && reads), "{}", spec.full_name());
         match spec.run {
             Handler::Read(_) => assert!(reads, "{}", spec.full_name()),

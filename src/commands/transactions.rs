@@ -1,36 +1,35 @@
-//! Transactions, as far as a connection has to do with them: what begins one, gives one up, and says what must not have
-//! changed. Commands that come in between are queued by whoever serves the connection, who also knows what EXEC does.
+//! MULTI, DISCARD, WATCH and UNWATCH. The server's connection queues the commands in between, and
+//! runs EXEC.
 //!
 //! Keys of one slot: one draft, so all or nothing, and isolated. Keys of several: in order, each exact, not isolated.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use parking_lot::Mutex;
-
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
+use super::core::handling::InMulti;
 use super::core::host::Host;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
-use crate::base::id::Db;
+pub use crate::commands::core::session::{Multi, Watched, WatchedKey};
 use crate::resp::Reply;
 
 /// The table.
 pub static TABLE: &[Spec] = &[
     Spec::new("DISCARD", "", Group::Transactions, Handler::Session(discard))
         .doc("Gives up a transaction.", "2.0.0", "O(N), when N is the number of queued commands")
-        .flags(CHEAP),
+        .flags(CHEAP)
+        .in_multi(InMulti::AtOnce),
     Spec::new("EXEC", "", Group::Transactions, Handler::Session(exec))
         .doc(
             "Runs the commands of a transaction: isolated and all or nothing if their keys lie in one slot.",
             "1.2.0",
             "Depends on commands in the transaction",
         )
-        .flags(ALWAYS.and(Flags::SKIP_SLOWLOG)),
+        .flags(ALWAYS.and(Flags::SKIP_SLOWLOG))
+        .in_multi(InMulti::Executes),
     Spec::new("MULTI", "", Group::Transactions, Handler::Session(multi))
         .doc("Begins a transaction: commands are queued until EXEC.", "1.2.0", "O(1)")
-        .flags(CHEAP),
+        .flags(CHEAP)
+        .in_multi(InMulti::AtOnce),
     Spec::new("UNWATCH", "", Group::Transactions, Handler::Session(unwatch))
         .doc("Forgets the keys that are watched.", "2.2.0", "O(1)")
         .flags(CHEAP),
@@ -39,7 +38,8 @@ pub static TABLE: &[Spec] = &[
         .arity(-2)
         .flags(CHEAP)
         .keys(Keys::ALL)
-        .access(&[&["RO"]]),
+        .access(&[&["RO"]])
+        .in_multi(InMulti::AtOnce),
 ];
 
 const ALWAYS: Flags = Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE);
@@ -61,31 +61,6 @@ pub fn aborted(why: CommandError) -> CommandError {
 /// A command that cannot be queued.
 pub const NOT_IN_MULTI: &str = "ERR Command not allowed inside a transaction";
 
-/// A transaction that a connection has begun.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Multi {
-    /// How many commands are queued.
-    pub queued: u32,
-    /// Bytes of their arguments.
-    pub bytes: u64,
-    /// One could not be queued: EXEC will do nothing.
-    pub failed: bool,
-}
-
-/// A key that is watched.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WatchedKey {
-    /// Its database.
-    pub db: Db,
-    /// Its name.
-    pub key: Bytes,
-    /// What it was when it was looked at: empty if it was absent.
-    pub seen: Bytes,
-}
-
-/// The keys that a connection watches, shared with looks that are under way.
-pub type Watched = Arc<Mutex<Vec<WatchedKey>>>;
-
 fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     if session.multi.is_some() {
         return Err("ERR MULTI calls can not be nested".into());
@@ -94,7 +69,7 @@ fn multi(_: &Call, session: &mut Session, _: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Whoever serves the connection runs what is queued; here nothing is.
+/// EXEC outside a transaction. Inside one, the connection runs the queue itself.
 fn exec(_: &Call, _: &mut Session, _: &dyn Host) -> Answer {
     Err("ERR EXEC without MULTI".into())
 }

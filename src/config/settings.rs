@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use super::source::refusal;
 use super::table::{self, Directive, Meaning, Mutability};
-use super::typed::{Config, Values};
+use super::texts::Values;
+use super::typed::Config;
 use super::value::SettingKind;
 use super::{rewrite, statement, users};
 use crate::base::glob;
@@ -189,7 +190,7 @@ impl Settings {
             .map_err(|error| format!("ERR Rewriting config file: {error}"))
     }
 
-    /// Tells the log and who watches; of doubts the log knows `known`.
+    /// Reports changes to the log and to watchers. The doubts in `known` have been logged before.
     fn tell(&self, changed: &[&'static Directive], known: &[String]) {
         for directive in changed
             .iter()
@@ -272,13 +273,14 @@ fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
 /// The new text of a setting. Lists are parted at single blanks, and nothing has no parts, as in Redis.
 fn read(directive: &Directive, value: &[u8], values: &Values) -> Result<String, String> {
     let value = str::from_utf8(value).map_err(|_| "argument must be UTF-8 text")?;
-    let words: Vec<String> =
-        match directive.kind.takes_many() && directive.name != "notify-keyspace-events" {
-            true if value.is_empty() => Vec::new(),
-            true => value.split(' ').map(str::to_owned).collect(),
-            false => vec![value.to_owned()],
-        };
-    let previous = if directive.accumulates() {
+    let words: Vec<String> = if directive.unsplit || !directive.kind.takes_many() {
+        vec![value.to_owned()]
+    } else if value.is_empty() {
+        Vec::new()
+    } else {
+        value.split(' ').map(str::to_owned).collect()
+    };
+    let previous = if directive.accumulates {
         ""
     } else {
         values.text(directive)

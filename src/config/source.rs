@@ -1,6 +1,6 @@
-//! Where values come from, in the order in which one overrides the other: file, standard input, environment, flags. Before
-//! all of them comes the file that `REDYNAMO_DEFAULTS` names: what an image or a package wants to be so unless somebody says
-//! otherwise.
+//! Where values come from, in the order in which one overrides the other: file, standard input,
+//! environment, flags. Before all of them comes the file that `REDYNAMO_DEFAULTS` names: the
+//! defaults of an image or a package.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,8 @@ use super::error::{self, ConfigError, Origin};
 use super::settings::Settings;
 use super::statement::{self, Statement};
 use super::table::{self, Directive, Meaning};
-use super::typed::{Config, Values};
+use super::texts::Values;
+use super::typed::Config;
 use super::{users, words};
 
 /// The end of the variable that names a file which everything else overrides.
@@ -180,7 +181,7 @@ impl Loader {
         directive: &'static Directive,
         arguments: &[String],
     ) -> Result<(), String> {
-        let afresh = directive.accumulates() && !self.begun.contains(&directive.name);
+        let afresh = directive.accumulates && !self.begun.contains(&directive.name);
         let previous = if afresh {
             ""
         } else {
@@ -195,7 +196,7 @@ impl Loader {
         {
             self.ignored.push(directive.name);
         }
-        if directive.accumulates() {
+        if directive.accumulates {
             self.begun.push(directive.name);
         }
         self.values.put(directive, text);
@@ -232,8 +233,9 @@ impl Loader {
         Ok(())
     }
 
-    /// The statements of the environment. A variable that names no directive may belong to somebody else, as those that
-    /// Kubernetes sets for a service called redynamo: it is noted, not an error.
+    /// The statements of the environment. A variable that names no directive may belong to another
+    /// program, as those that Kubernetes sets for a service called redynamo: it is noted, not an
+    /// error.
     fn environment(&mut self, variables: Vec<(String, String)>) -> Vec<Statement> {
         let mut statements = Vec::new();
         for (variable, value) in variables {
@@ -323,7 +325,7 @@ impl Loader {
 /// The words of a list that was given as one word with blanks in it, as from the environment or in quotes.
 fn spread(directive: &Directive, arguments: &[String]) -> Result<Vec<String>, String> {
     match arguments {
-        [] if directive.name == "save" => Ok(vec![String::new()]),
+        [] if directive.may_be_bare => Ok(vec![String::new()]),
         [] => Err("wrong number of arguments".to_owned()),
         [one] if directive.kind.takes_many() && !one.is_empty() => {
             words::split(one).map_err(str::to_owned)

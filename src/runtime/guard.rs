@@ -1,6 +1,7 @@
-//! The thread that notices when nothing moves: commits, or all the threads that serve. It needs none of those itself: a
-//! write that hangs may hold any of them, since whoever waits for a commit may do it. Threads that compute are not held by a
-//! disk: a command over millions of elements ends by itself.
+//! The thread that notices when nothing moves: commits, or all the threads that serve. It needs
+//! none of those itself: a write that hangs may hold any of them, since any thread that waits for a
+//! commit may do it. Threads that compute are not held by a disk: a command over millions of
+//! elements ends by itself.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ const LOOK: Duration = Duration::from_millis(100);
 /// How long after the disk's time is up the threads that serve may take to end the process in order.
 const LAST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whoever computes for so much of the time between two looks is at work.
+/// A thread that computes for so much of the time between two looks is at work.
 const AT_WORK: Duration = Duration::from_millis(25);
 
 /// Begins to look, for as long as the process runs. To be called within the runtime that serves.
@@ -39,8 +40,12 @@ pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
 }
 
 fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
-    let (began, mut disk, mut serving) = (Instant::now(), Disk::default(), Watchdog::default());
-    let (mut last_beats, mut computed_us, mut worked) = (0, 0, 0);
+    let began = Instant::now();
+    let mut disk = Disk::default();
+    let mut serving = Watchdog::default();
+    let mut last_beats = 0;
+    let mut computed_us = 0;
+    let mut worked = 0;
     loop {
         thread::sleep(LOOK);
         let Some(limit) = settings.config().disk_stall_timeout else {
@@ -99,7 +104,8 @@ mod tests {
     #[test]
     fn commits_and_syncs_that_do_not_follow_are_a_standstill() {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
-        let (mut disk, second) = (Disk::default(), Duration::from_secs(1));
+        let mut disk = Disk::default();
+        let second = Duration::from_secs(1);
         let mut look = |at: u32| disk.look(second * at, &committer);
         assert_eq!(
             (look(0), look(1)),

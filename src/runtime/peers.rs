@@ -68,8 +68,9 @@ pub async fn accept_peers(
     while let Ok(place) = places.clone().acquire_owned().await {
         match listener.accept().await {
             Ok((stream, addr)) => {
-                let (current, links, introduction) =
-                    (current.clone(), links.clone(), introduction.clone());
+                let current = current.clone();
+                let links = links.clone();
+                let introduction = introduction.clone();
                 tokio::spawn(async move {
                     if let Err(error) = serve(stream, current, &links, introduction, place).await {
                         tracing::debug!(%addr, %error, "a peer's connection ended");
@@ -174,8 +175,9 @@ async fn serve(
     }
 }
 
-/// Lets a request take effect now; its answer follows at once, or from a task of its own. What may last takes effect there,
-/// too: whoever sent it does not count on an order among commands that it has not waited for.
+/// Lets a request take effect now; its answer follows at once, or from a task of its own. What may
+/// last takes effect there, too: the peer does not count on an order among commands that it has not
+/// waited for.
 fn answer(node: &Arc<Node>, from: NodeId, id: u64, request: Request, answers: &Arc<Answers>) {
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());

@@ -38,6 +38,7 @@ use super::dispatch::{TouchedKeys, Wrote, touched};
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{Host, Pause};
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
@@ -77,7 +78,7 @@ struct Running {
     spec: Option<&'static Spec>,
     began: Instant,
     held: Option<HeldArguments>,
-    /// What becomes of it, if somebody wants to know, and whether that is for a collector.
+    /// Its trace, if it is traced, and whether that goes to a collector.
     trace: Option<(Trace, bool)>,
 }
 
@@ -243,7 +244,8 @@ impl Connection {
                 Err(End::AfterReply) => {
                     let _ = self.say_farewell(&node, &mut stream).await;
                     if self.ends_node() {
-                        // Closed by the end of the process, as with Redis: who sees it may start the node again at once.
+                        // Closed by the end of the process, as with Redis: a client that sees it
+                        // may start the node again at once.
                         std::mem::forget(stream);
                     }
                     return;
@@ -284,13 +286,14 @@ impl Connection {
 
     /// Whether the client has had the node end.
     fn ends_node(&self) -> bool {
-        self.session.closing && self.last.is_some_and(|spec| spec.name == "SHUTDOWN")
+        self.session.closing && self.last.is_some_and(|spec| spec.has(Mark::StopsNode))
     }
 
     /// Starts every whole request that has come, and writes the replies.
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
-        let (mut began, mut served) = (Instant::now(), 0);
+        let mut began = Instant::now();
+        let mut served = 0;
         loop {
             match self.decoder.decode(&mut self.input) {
                 Ok(Some(args)) => {
@@ -439,9 +442,10 @@ impl Connection {
         began: &mut Instant,
     ) {
         let (finished, ticket) = finished(started).await;
-        match is_nothing(&finished.reply) {
-            true => self.waits = Some(waiting.after(finished.reply, running.held)),
-            false => self.take_answer(finished, ticket, running, began),
+        if is_nothing(&finished.reply) {
+            self.waits = Some(waiting.after(finished.reply, running.held));
+        } else {
+            self.take_answer(finished, ticket, running, began);
         }
     }
 
@@ -615,7 +619,7 @@ fn is_http(args: &Arguments) -> bool {
 
 /// Whether a command asks for what becomes of another.
 fn explains(spec: Option<&Spec>) -> bool {
-    spec.is_some_and(|spec| matches!(spec.run, Handler::Prefix(_)) && spec.name.ends_with("TRACE"))
+    spec.is_some_and(|spec| spec.has(Mark::Traces))
 }
 
 impl Server {

@@ -1,5 +1,5 @@
-//! From a request to whoever runs it: the command is found, the session may refuse it, and what needs keys goes to the
-//! coordinator.
+//! From a request to its handler: the command is found, the session may refuse it, and what needs
+//! keys goes to the coordinator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +10,13 @@ use tokio::time::sleep;
 
 use super::Server;
 use crate::commands::core::errors::{NO_AUTH, miscounted};
+use crate::commands::core::handling::InMulti;
 use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
 use crate::commands::transactions::aborted;
-use crate::commands::{Answer, Call, CommandError, Session, Spec, find, resolve};
+use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
 use crate::node::Node;
 use crate::replication::multi_key::scan::ScanScope;
 use crate::replication::trace::{Trace, shown};
@@ -52,7 +53,7 @@ impl Server {
             Ok(spec) => {
                 self.stats.rejected(spec);
                 let error = miscounted(spec, &args);
-                let error = if spec.name == "EXEC" {
+                let error = if spec.in_multi == InMulti::Executes {
                     aborted(error)
                 } else {
                     error
@@ -139,8 +140,8 @@ impl Server {
                 }
                 Err(error) => done(error.into_reply()),
             },
-            Handler::Prefix(run) => match run(&call) {
-                Ok((quorum, at)) => self.start_prefixed(node, session, args, quorum, at, wrote),
+            Handler::Prefix(options) => match Prefixed::parse(&call, options) {
+                Ok(prefixed) => self.start_prefixed(node, session, prefixed, wrote),
                 Err(error) => done(error.into_reply()),
             },
             Handler::Script(run) => match run(&call) {
@@ -177,7 +178,7 @@ impl Server {
         }
     }
 
-    /// Has everybody wait, and answers after it. A pause that somebody else asked for goes on then.
+    /// Has everybody wait, and answers after it. An earlier pause resumes afterwards.
     fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
         let asleep = Pause {
             until_ms: self.now_ms().saturating_add(ms),
@@ -191,39 +192,29 @@ impl Server {
         }))
     }
 
-    /// The command behind a prefix that gave a quorum.
+    /// Starts the command behind a prefix, with the quorum of that prefix.
     fn start_prefixed(
         self: &Arc<Self>,
         node: &Arc<Node>,
         session: &mut Session,
-        args: Arguments,
-        quorum: Quorum,
-        at: usize,
+        prefixed: Prefixed,
         wrote: Wrote,
     ) -> Started {
-        let inner: Arguments = args.iter().skip(at).cloned().collect();
-        match resolve(&inner) {
-            Ok(spec) if matches!(spec.run, Handler::Prefix(_)) => {
-                done(Reply::error("ERR a prefix may not follow a prefix"))
-            }
-            Ok(spec) => {
-                let quorum = quorum.or(session.quorum);
-                if !quorum.trace {
-                    return self.start_admitted(node, session, spec, inner, quorum, wrote);
-                }
-                let (trace, coordinator) = (Trace::here(), node.coordinator.clone());
-                let (started, ()) = trace.around(|| {
-                    (
-                        self.start_admitted(node, session, spec, inner, quorum, wrote),
-                        (),
-                    )
-                });
-                Started::Later(Box::pin(async move {
-                    explain(&coordinator, &trace, started).await
-                }))
-            }
-            Err(error) => done(error.into_reply()),
+        let spec = prefixed.inner.spec;
+        let args: Arguments = prefixed.inner.args.iter().cloned().collect();
+        let quorum = prefixed.quorum.or(session.quorum);
+        if !quorum.trace {
+            return self.start_admitted(node, session, spec, args, quorum, wrote);
         }
+        let trace = Trace::here();
+        let coordinator = node.coordinator.clone();
+        let (started, ()) = trace.around(|| {
+            let started = self.start_admitted(node, session, spec, args, quorum, wrote);
+            (started, ())
+        });
+        Started::Later(Box::pin(async move {
+            explain(&coordinator, &trace, started).await
+        }))
     }
 }
 
@@ -263,9 +254,10 @@ fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Sta
 
 /// Redis answers NOAUTH before it says that a command does not exist or has too few arguments.
 fn uncallable(session: &Session, error: CommandError) -> Started {
-    match session.authenticated {
-        true => done(error.into_reply()),
-        false => done(Reply::error(NO_AUTH)),
+    if session.authenticated {
+        done(error.into_reply())
+    } else {
+        done(Reply::error(NO_AUTH))
     }
 }
 

@@ -9,17 +9,16 @@ use super::clients::Client;
 use super::observe::facts;
 use super::observe::system;
 use super::{Server, file_limit, users};
-use crate::commands::acl::{DenialLog, Users};
 use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
 };
-use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use crate::commands::core::session::Subscription;
 use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::events::Classes;
 use crate::commands::node::pubsub::News;
-use crate::commands::{Call, CommandError, Session};
-use crate::config::{Config, Fsync};
+use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
+use crate::config::{Config, Fsync, Reload};
 use crate::env::blocking;
 use crate::node::Node;
 use crate::replication::repair::throttle::Rules;
@@ -48,8 +47,30 @@ impl Host for Server {
         self.node().options().databases.into()
     }
 
-    fn users(&self) -> &Users {
-        &self.users
+    fn find_command(&self, full_name: &[u8]) -> Option<&'static Spec> {
+        by_full_name(full_name)
+    }
+
+    fn describe_commands(&self, query: CommandQuery, call: &Call) -> Answer {
+        describe::run(query, call)
+    }
+
+    fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer {
+        acl::run(command, call, session, &self.users, &self.denials, self)
+    }
+
+    fn has_user(&self, name: &[u8]) -> bool {
+        self.users.get(name).is_some()
+    }
+
+    fn has_no_password(&self, name: &[u8]) -> bool {
+        self.users
+            .get(name)
+            .is_some_and(|(user, _)| user.has_no_password())
+    }
+
+    fn needs_no_login(&self) -> bool {
+        self.users.is_open()
     }
 
     fn may_change_users(&self) -> Result<(), String> {
@@ -62,10 +83,6 @@ impl Host for Server {
 
     fn save_users(&self) -> Result<(), String> {
         self.save_acl_file()
-    }
-
-    fn denials(&self) -> &DenialLog {
-        &self.denials
     }
 
     fn authenticate(
@@ -179,7 +196,8 @@ impl Host for Server {
         }
         changed
             .into_iter()
-            .for_each(|name| self.apply(name, &config));
+            .filter_map(crate::config::find)
+            .for_each(|directive| self.apply(directive.reload, &config));
         Ok(())
     }
 
@@ -239,10 +257,8 @@ impl Host for Server {
 
     fn sync(&self) {
         let node = self.node();
-        let (env, committer) = (
-            node.coordinator.env.clone(),
-            node.replica().committer().clone(),
-        );
+        let env = node.coordinator.env.clone();
+        let committer = node.replica().committer().clone();
         node.coordinator.env.spawn(Box::pin(async move {
             let done = match committer.wait(committer.last()).await {
                 Ok(()) => blocking(&*env, move || committer.sync()).await,
@@ -274,37 +290,37 @@ impl Server {
     pub(super) fn apply_again(&self) {
         let config = self.settings.config();
         [
-            "appendfsync",
-            "write-quorum",
-            "strict-databases",
-            "maxmemory",
+            Reload::SyncPolicy,
+            Reload::Quorums,
+            Reload::StrictDatabases,
+            Reload::RowCache,
         ]
         .into_iter()
-        .for_each(|name| self.apply(name, &config));
+        .for_each(|reload| self.apply(reload, &config));
     }
 
     /// Has the running parts follow a setting that was changed.
-    fn apply(&self, name: &str, config: &Config) {
+    fn apply(&self, reload: Reload, config: &Config) {
         let node = self.node();
         let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
-        match name {
-            "appendfsync" => replica.set_sync_policy(sync_policy(config.fsync)),
-            "read-quorum" | "write-quorum" | "database-quorum" => {
+        match reload {
+            Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
+            Reload::Quorums => {
                 quorums.set(
                     config.read_quorum,
                     config.write_quorum,
                     &config.database_quorums,
                 );
             }
-            "strict-databases" => quorums.set_strict(|db| config.strict_databases.contains(db.0)),
-            "maxmemory" => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
-            "latency-monitor-threshold" => self.spikes.set_threshold(config.latency_threshold_ms),
-            "trace-one-in" => self.spans.configure(config),
-            "slowlog-log-slower-than" | "slowlog-max-len" | "slowlog-trace" => {
-                self.slow.configure(config)
+            Reload::StrictDatabases => {
+                quorums.set_strict(|db| config.strict_databases.contains(db.0))
             }
+            Reload::RowCache => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
+            Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
+            Reload::Tracing => self.spans.configure(config),
+            Reload::SlowLog => self.slow.configure(config),
             // What else changes is in here, or read from the settings where it is needed.
-            _ => configure(&node, config),
+            Reload::General => configure(&node, config),
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::base::id::Db;
 use crate::commands::acl::CallSite;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
-use crate::commands::scripting::verify::{may_call, unwaited, verify};
+use crate::commands::script_host::verify::{may_call, unwaited, verify};
 use crate::commands::{Call, Session, Spec, resolve};
 use crate::lua::{Called, ScriptHost};
 use crate::node::Node;
@@ -229,7 +229,7 @@ impl Server {
     }
 }
 
-/// Who finishes a script if this node ends.
+/// The node that finishes a script if this node ends.
 enum Standby {
     /// Nobody has been asked, since it has not written yet. It began with this database.
     Unasked(Db),
@@ -269,10 +269,8 @@ impl MultiPartitionRun<'_> {
             Standby::None => {}
             Standby::Told(testament) => testament.add(untold),
             Standby::Unasked(db) => {
-                let (failover_log, coordinator) = (
-                    self.calling.failover_log(self.number, *db, &self.session),
-                    &self.calling.node.coordinator,
-                );
+                let failover_log = self.calling.failover_log(self.number, *db, &self.session);
+                let coordinator = &self.calling.node.coordinator;
                 let made = block_in_place(|| {
                     Handle::current().block_on(coordinator.open_failover_log(failover_log, untold))
                 });
@@ -281,7 +279,7 @@ impl MultiPartitionRun<'_> {
         }
     }
 
-    /// Who stood still for long may have been taken for gone.
+    /// A node that stood still for long may have been taken for gone.
     fn note_time(&mut self) {
         let since_last = std::mem::replace(&mut self.last, Instant::now()).elapsed();
         let long = since_last >= self.calling.node.coordinator.timeout / 2;

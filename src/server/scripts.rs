@@ -12,8 +12,8 @@ use super::Server;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
+use crate::commands::script_host::verify::{forbidden, may_call, verify};
 use crate::commands::scripting::ScriptCall;
-use crate::commands::scripting::verify::{forbidden, may_call, verify};
 use crate::commands::{Call, Session, Spec};
 use crate::lua::{self, Called, Overseer, ScriptHost};
 use crate::node::Node;
@@ -222,10 +222,8 @@ impl Calling {
         let ResolvedScript {
             program, function, ..
         } = &self.found;
-        let (name, coordinator) = (
-            function.as_ref().unwrap_or(&program.sha).clone(),
-            &self.node.coordinator,
-        );
+        let name = function.as_ref().unwrap_or(&program.sha).clone();
+        let coordinator = &self.node.coordinator;
         let given = self.args.get(2..).unwrap_or_default();
         coordinator
             .scripts

@@ -1,13 +1,17 @@
-//! The sentences that clients see, once each, as Redis words them.
+//! The error messages that clients see, once each, as Redis words them.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
 
 use super::call::Call;
+use super::handling::Mark;
 use super::spec::Spec;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
+
+/// The error for a payload whose value cannot be read.
+pub const BAD_FORMAT: &str = "ERR Bad data format";
 
 /// Why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -157,7 +161,7 @@ pub fn quoted(word: &[u8], most: usize) -> Cow<'_, str> {
 
 /// `args` are too few or too many for what they call. `DEBUG` tells it in words of its own.
 pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
-    match args.get(1).filter(|_| spec.container == "DEBUG") {
+    match args.get(1).filter(|_| spec.has(Mark::Debugs)) {
         Some(sub) => unknown_or_misused(spec.container, sub),
         None => wrong_arity(&spec.full_name()),
     }
@@ -227,10 +231,8 @@ mod tests {
                 &long[..128]
             )
         );
-        let (half, text) = (
-            "y".repeat(100),
-            refusal(&format!("{long} {0} {0} z", "y".repeat(100))),
-        );
+        let half = "y".repeat(100);
+        let text = refusal(&format!("{long} {0} {0} z", "y".repeat(100)));
         let beginning = format!("'{half}' '{}' ", &half[..25]);
         assert_eq!(
             text,

@@ -2,16 +2,19 @@
 
 use bytes::Bytes;
 
+use super::across::Steps;
+pub use super::across::{Across, Combine};
 use super::call::Call;
 use super::errors::{Answer, CommandError};
+use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
+use super::notify::Events;
+use super::requests::{AboutScripts, Listening, Migration, ScriptCall};
 use super::session::{Quorum, Session};
+use super::syntax::ArgumentKind;
 use super::waiting::Waits;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
-use crate::commands::dump::migrate::Migration;
-use crate::commands::node::pubsub::Listening;
-use crate::commands::scripting::{AboutScripts, ScriptCall};
 use crate::model::{Draft, View};
 use crate::ring::Slot;
 
@@ -64,7 +67,26 @@ pub struct Spec {
     pub only_looks: bool,
     /// What it touches beside its keys and the connection's database.
     pub reach: Reach,
+    /// Its keyspace events. Every write over rows has them.
+    pub events: Option<Events>,
+    /// Its steps for keys of several partitions.
+    pub steps: Steps,
+    /// Its behaviour in a transaction.
+    pub in_multi: InMulti,
+    /// Its behaviour in a script.
+    pub in_script: InScript,
+    /// Its secret arguments.
+    pub secrets: Secrets,
+    /// Its access to keys, where options decide that.
+    pub access_of_call: Option<AccessOfCall>,
+    /// The types of those arguments whose names would suggest another.
+    pub argument_kinds: &'static [(&'static str, ArgumentKind)],
+    /// One bit for each [`Mark`].
+    pub marks: u32,
 }
+
+/// What a call with these arguments does to its keys, in the words of [`Spec::access`].
+pub type AccessOfCall = fn(&[Bytes]) -> &'static [&'static str];
 
 /// What a command touches beside its keys and the connection's database; its user needs the right to that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,6 +169,9 @@ impl Group {
     }
 }
 
+/// Parses the options of a prefix. `Prefixed` calls it, and looks up the command behind them.
+pub type PrefixOptions = fn(&Call) -> Result<(Quorum, usize), CommandError>;
+
 /// How a command runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Handler {
@@ -161,7 +186,7 @@ pub enum Handler {
     /// On many partitions or nodes: it only says what is asked of them.
     Cluster(fn(&Call, &Session) -> Result<ClusterCall, CommandError>),
     /// Not by itself: it says with which quorum the command that follows runs, and at which argument that begins.
-    Prefix(fn(&Call) -> Result<(Quorum, usize), CommandError>),
+    Prefix(PrefixOptions),
     /// Not by itself: it says which script is called, and on what.
     Script(fn(&Call) -> Result<ScriptCall, CommandError>),
     /// Only its subcommands run.
@@ -188,7 +213,7 @@ pub enum ClusterCall {
     DbSize,
     /// Any one key.
     RandomKey,
-    /// Away with all keys of this database, or of all of them.
+    /// Deletes all keys of this database, or of all of them.
     Flush(Option<Db>),
     /// The image of `source` under another name, perhaps in another database. Answers 1, or 0 where there is nothing to
     /// copy or something in the way.
@@ -222,7 +247,7 @@ pub enum ClusterCall {
         /// At most so many.
         count: usize,
     },
-    /// Who listens to channels.
+    /// The subscribers of channels.
     Listening(Listening),
     /// About the scripts that the cluster knows.
     Scripts(AboutScripts),
@@ -232,7 +257,7 @@ pub enum ClusterCall {
     Where(Bytes),
     /// Whether this node deletes expired keys in the background.
     SetReaping(bool),
-    /// Nothing, for so many milliseconds, and this node's clients wait meanwhile.
+    /// Holds up this node's clients for a time.
     Sleep {
         /// How many.
         ms: u64,
@@ -244,7 +269,7 @@ pub enum ClusterCall {
         /// For how long, in milliseconds; 0 for ever.
         timeout_ms: u64,
     },
-    /// The same, on disk.
+    /// How many replicas have this connection's last write on disk.
     WaitAof {
         /// 1 to wait for this node's own disk.
         local: i64,
@@ -253,27 +278,6 @@ pub enum ClusterCall {
         /// For how long, in milliseconds; 0 for ever.
         timeout_ms: u64,
     },
-}
-
-/// What becomes of a command whose keys lie in several partitions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Across {
-    /// Each partition answers for its own keys, and the answers are put together.
-    Split(Combine),
-    /// The coordinator of the first key gathers the other keys' images, runs the command, and sends what it writes to
-    /// the others' coordinators. Not atomic across partitions.
-    Gather,
-}
-
-/// How the answers of a split command become one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Combine {
-    /// Integers are added.
-    Sum,
-    /// Arrays with one element per key are put in the order of the keys.
-    Interleave,
-    /// `OK` if all say so, else the first that does not.
-    AllOk,
 }
 
 /// Where keys stand among the arguments (the name is argument 0).
@@ -465,6 +469,17 @@ impl Spec {
             reads_undeclared_keys: None,
             only_looks: false,
             reach: Reach::None,
+            events: None,
+            steps: match run {
+                Handler::Read(_) => Steps::Read,
+                _ => Steps::None,
+            },
+            in_multi: InMulti::Queued,
+            in_script: InScript::Runs,
+            secrets: Secrets::None,
+            access_of_call: None,
+            argument_kinds: &[],
+            marks: 0,
         }
     }
 
@@ -564,6 +579,67 @@ impl Spec {
     pub const fn reach(mut self, reach: Reach) -> Spec {
         self.reach = reach;
         self
+    }
+
+    /// Sets its keyspace events. Every write over rows has them.
+    pub const fn events(mut self, events: Events) -> Spec {
+        self.events = Some(events);
+        self
+    }
+
+    /// Sets its steps for keys of several partitions.
+    pub const fn steps(mut self, steps: Steps) -> Spec {
+        self.steps = steps;
+        self
+    }
+
+    /// Sets its behaviour in a transaction.
+    pub const fn in_multi(mut self, in_multi: InMulti) -> Spec {
+        self.in_multi = in_multi;
+        self
+    }
+
+    /// Sets its behaviour in a script.
+    pub const fn in_script(mut self, in_script: InScript) -> Spec {
+        self.in_script = in_script;
+        self
+    }
+
+    /// Sets its secret arguments.
+    pub const fn secrets(mut self, secrets: Secrets) -> Spec {
+        self.secrets = secrets;
+        self
+    }
+
+    /// Sets its access to keys, where options decide that.
+    pub const fn access_of_call(mut self, access_of_call: AccessOfCall) -> Spec {
+        self.access_of_call = Some(access_of_call);
+        self
+    }
+
+    /// Sets the types of those arguments whose names would suggest another.
+    pub const fn argument_kinds(
+        mut self,
+        argument_kinds: &'static [(&'static str, ArgumentKind)],
+    ) -> Spec {
+        self.argument_kinds = argument_kinds;
+        self
+    }
+
+    /// Adds a mark.
+    pub const fn mark(mut self, mark: Mark) -> Spec {
+        self.marks |= 1 << mark as u32;
+        self
+    }
+
+    /// Whether it has a mark.
+    pub const fn has(&self, mark: Mark) -> bool {
+        self.marks & (1 << mark as u32) != 0
+    }
+
+    /// Whether `CLIENT PAUSE WRITE` holds it and read-only scripts refuse it.
+    pub const fn counts_as_write(&self) -> bool {
+        self.flags.has(Flags::WRITE) || self.has(Mark::CountsAsWrite)
     }
 
     /// Marks it as for machines only.

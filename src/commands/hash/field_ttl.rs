@@ -3,41 +3,48 @@
 //! Fields that end by themselves: the HEXPIRE family of Redis 7.4, and HGETEX, HSETEX and HGETDEL of Redis 8.
 
 use bytes::Bytes;
+use smallvec::smallvec;
 
 use super::{read, text, write};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
+use crate::commands::core::notify::{EventNames, Events, growth};
 use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
 use crate::commands::string::kept;
 use crate::model::look::HeldKind;
-use crate::model::{Draft, Fault, Look, Ttl, View, Visible};
+use crate::model::{Became, Draft, Fault, Look, Ttl, View, Visible};
 use crate::resp::Reply;
 
 /// Commands of later versions of Redis than 7.2.
 pub const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
-        .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields"),
+        .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields")
+        .events(Events::Computed(expire_events)),
     ends("HPEXPIRE", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PX)
     })
-    .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields"),
+    .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .events(Events::Computed(expire_events)),
     ends("HEXPIREAT", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::EXAT)
     })
-    .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields"),
+    .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields")
+    .events(Events::Computed(expire_events)),
     ends("HPEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PXAT)
     })
-    .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields"),
+    .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields")
+    .events(Events::Computed(expire_events)),
     write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
         .doc("Takes the end of fields of a hash away.", "7.4.0", "O(N), N the number of fields")
         .arity(-5)
         .flags(Flags::FAST)
-        .access(&[&["RW", "update"]]),
+        .access(&[&["RW", "update"]])
+        .events(Events::Edits("hpersist")),
     tells("HTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
         .doc("Returns in how many seconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
     tells("HPTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now)))
@@ -50,7 +57,8 @@ pub const LATER: &[Spec] = &[
         .doc("Returns fields of a hash and removes them.", "8.0.0", "O(N), N the number of fields")
         .arity(-5)
         .flags(Flags::FAST)
-        .access(&[&["RW", "access", "delete"]]),
+        .access(&[&["RW", "access", "delete"]])
+        .events(Events::Edits("hdel")),
     write(
         "HGETEX",
         "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] \
@@ -60,7 +68,8 @@ pub const LATER: &[Spec] = &[
     .doc("Returns fields of a hash and changes when they end.", "8.0.0", "O(N), N the number of fields")
     .arity(-5)
     .flags(Flags::FAST)
-    .access(&[&["RW", "access", "update"]]),
+    .access(&[&["RW", "access", "update"]])
+    .events(Events::Computed(getex_events)),
     write(
         "HSETEX",
         "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] \
@@ -70,7 +79,8 @@ pub const LATER: &[Spec] = &[
     .doc("Writes fields of a hash and says when they end.", "8.0.0", "O(N), N the number of fields")
     .arity(-6)
     .flags(Flags::DENYOOM.and(Flags::FAST))
-    .access(&[&["RW", "update"]]),
+    .access(&[&["RW", "update"]])
+    .events(Events::Computed(setex_events)),
 ];
 
 const fn ends(
@@ -197,13 +207,14 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
             (Some("LT"), end) => end.is_none_or(|end| at < end),
             _ => true,
         };
-        match allowed {
-            false => Ok(REFUSED),
-            true => Ok(if end_at(draft, key, field, Deadline::At(at))? {
+        if allowed {
+            Ok(if end_at(draft, key, field, Deadline::At(at))? {
                 GONE
             } else {
                 DONE
-            }),
+            })
+        } else {
+            Ok(REFUSED)
         }
     })
 }
@@ -296,13 +307,14 @@ struct Setting<'a> {
 
 impl<'a> Setting<'a> {
     fn parse(call: &Call<'a>, now: u64) -> Result<Setting<'a>, CommandError> {
-        let (mut there, mut ttl, mut rest) = (None, None, call.cursor(2));
+        let mut there = None;
+        let mut ttl = None;
+        let mut rest = call.cursor(2);
         let arity = || wrong_arity(&call.spec.full_name());
         while !rest.take("FIELDS") {
             let word = rest.next_arg().ok_or_else(arity)?;
-            let (when, is) = (When::option(word), |name: &str| {
-                word.eq_ignore_ascii_case(name.as_bytes())
-            });
+            let when = When::option(word);
+            let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
             if is("FXX") || is("FNX") {
                 if there.replace(is("FXX")).is_some() {
                     return Err("ERR Only one of FXX or FNX arguments can be specified".into());
@@ -325,10 +337,8 @@ impl<'a> Setting<'a> {
             .next_arg()
             .filter(|_| rest.rest().len() >= 2)
             .ok_or_else(arity)?;
-        let (count, pairs) = (
-            counted(count).ok_or("ERR invalid number of fields")?,
-            rest.rest(),
-        );
+        let count = counted(count).ok_or("ERR invalid number of fields")?;
+        let pairs = rest.rest();
         if count.checked_mul(2) != Some(pairs.len()) {
             return Err(arity());
         }
@@ -364,4 +374,33 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
         };
     }
     Ok(Reply::Int(1))
+}
+
+/// An expiry in the past deletes the fields.
+fn expiry_event(became: &Became) -> &'static str {
+    if growth(became, Kind::Hash).is_lt() {
+        "hdel"
+    } else {
+        "hexpire"
+    }
+}
+
+fn expire_events(_: &Call, became: &Became, _: u64) -> EventNames {
+    smallvec![expiry_event(became)]
+}
+
+fn getex_events(call: &Call, became: &Became, _: u64) -> EventNames {
+    if call.arg(2).eq_ignore_ascii_case(b"PERSIST") {
+        smallvec!["hpersist"]
+    } else {
+        smallvec![expiry_event(became)]
+    }
+}
+
+fn setex_events(call: &Call, became: &Became, _: u64) -> EventNames {
+    if sets_end(call) {
+        smallvec!["hset", expiry_event(became)]
+    } else {
+        smallvec!["hset"]
+    }
 }

@@ -1,6 +1,7 @@
-//! `CLUSTER` and its kin. In standalone mode: a Redis without cluster support, of any size, where only KEYSLOT, which needs
-//! no cluster, answers. In cluster mode (`cluster-port`): one node for each slot, no replicas, the same from every
-//! node. Members come and go by this store's own ways; who asks for Redis' is told them.
+//! `CLUSTER` and its kin. In standalone mode: a Redis without cluster support, of any size, where
+//! only KEYSLOT, which needs no cluster, answers. In cluster mode (`cluster-port`): one node for
+//! each slot, no replicas, the same from every node. Redis' commands that change members are
+//! refused, with the name of this store's own.
 //!
 //! Cluster mode has its own port because clients change their behaviour when they see `cluster_enabled:1`, and plain
 //! ones must not.
@@ -308,14 +309,15 @@ fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
 fn is_known(call: &Call, session: &Session, host: &dyn Host) -> Result<(), CommandError> {
     in_cluster_mode(session)?;
     let id = call.arg(2);
-    match host
+    if host
         .cluster()
         .nodes
         .iter()
         .any(|node| id == node.id.as_bytes())
     {
-        true => Ok(()),
-        false => Err(format!("ERR Unknown node {}", String::from_utf8_lossy(id)).into()),
+        Ok(())
+    } else {
+        Err(format!("ERR Unknown node {}", String::from_utf8_lossy(id)).into())
     }
 }
 
@@ -338,12 +340,13 @@ fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandE
 
 /// A node's host as a client is told it: one that does not know its own is where the client reached it.
 pub(super) fn host_of<'a>(node: &'a ClusterNode, session: &'a Session) -> &'a str {
-    match node.host.is_empty() && node.myself {
-        true => session
+    if node.host.is_empty() && node.myself {
+        session
             .laddr
             .rsplit_once(':')
-            .map_or("", |(host, _)| host.trim_matches(['[', ']'])),
-        false => &node.host,
+            .map_or("", |(host, _)| host.trim_matches(['[', ']']))
+    } else {
+        &node.host
     }
 }
 
@@ -393,7 +396,7 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     Ok(Reply::array(cluster.nodes.iter().enumerate().map(shard)))
 }
 
-/// The same lines from every node, but for who is `myself`.
+/// `CLUSTER NODES`: every node returns equal lines, except for the flag `myself`.
 fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let cluster = tell(session, host)?;
     let mut lines = String::new();
@@ -663,10 +666,8 @@ mod tests {
             ("BUMPEPOCH", "LAYOUT"),
             ("SET-CONFIG-EPOCH 1", "LAYOUT"),
         ] {
-            let (answer, name) = (
-                bench.run(&format!("CLUSTER {command}")),
-                command.split(' ').next().unwrap(),
-            );
+            let answer = bench.run(&format!("CLUSTER {command}"));
+            let name = command.split(' ').next().unwrap();
             let reason = answer
                 .strip_prefix(&format!("-ERR CLUSTER {name} is not supported: "))
                 .unwrap_or_default();

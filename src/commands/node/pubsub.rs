@@ -1,16 +1,19 @@
-//! Publish and subscribe: who hears what, and who is there to hear it.
+//! Publish and subscribe: subscriptions, messages, and queries about subscribers.
 //!
 //! A message goes to the subscribers of every node, whichever node it was published at. What a channel's name hashes to
 //! matters to nobody here: shard channels are a second set of names, as in a Redis without a cluster.
 //!
-//! PUBLISH answers how many connections of *this* node got the message, as a node of Redis Cluster does: it leaves at
-//! once and never waits for the slowest of the others. Who needs to know how many listen everywhere has PUBSUB NUMSUB.
+//! PUBLISH answers how many connections of *this* node got the message, as a node of Redis Cluster
+//! does: it leaves at once and never waits for the slowest of the others. PUBSUB NUMSUB counts the
+//! subscribers of all nodes.
 
 use bytes::Bytes;
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
+use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
+pub use crate::commands::core::requests::{Listening, News};
 use crate::commands::core::session::{Session, Subscription};
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Reach, Spec};
 use crate::commands::help;
@@ -31,7 +34,9 @@ pub static TABLE: &[Spec] = &[
              subscribed patterns (by any client).",
         )
         .arity(3)
-        .flags(SENDS).reach(Reach::Channel),
+        .flags(SENDS).reach(Reach::Channel)
+        .mark(Mark::CountsAsWrite)
+        .in_script(InScript::Publishes),
     Spec::new("PUBSUB", "", Group::PubSub, Handler::Container)
         .doc("A container for commands about subscriptions.", "2.8.0", "Depends on subcommand.")
         .arity(-2)
@@ -51,7 +56,9 @@ pub static TABLE: &[Spec] = &[
         .arity(3)
         .flags(SENDS).reach(Reach::Channel)
         .keys(Keys::FIRST)
-        .access(NO_KEY),
+        .access(NO_KEY)
+        .mark(Mark::CountsAsWrite)
+        .in_script(InScript::PublishesToShard),
     subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Handler::Session(subscribe_shards)).reach(Reach::Channels)
         .arity(-2)
         .keys(Keys::ALL)
@@ -136,39 +143,6 @@ const fn sub(
         .of("PUBSUB")
         .arity(2)
         .flags(Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE))
-}
-
-/// A message, and where it was sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct News {
-    /// Whether the channel is a shard channel.
-    pub shard: bool,
-    /// Its name.
-    pub channel: Bytes,
-    /// What was said.
-    pub message: Bytes,
-}
-
-/// What is asked about the subscribers of nodes. Each answers with an array: of names, or of numbers in the order of
-/// the channels asked for.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Listening {
-    /// Names of channels that have subscribers, and that a pattern fits.
-    Channels {
-        /// Of shard channels.
-        shard: bool,
-        /// Only those that it fits.
-        pattern: Option<Bytes>,
-    },
-    /// How many subscribers channels have.
-    Numbers {
-        /// Of shard channels.
-        shard: bool,
-        /// Their names.
-        channels: Vec<Bytes>,
-    },
-    /// Patterns that have subscribers.
-    Patterns,
 }
 
 impl Listening {
@@ -279,7 +253,7 @@ fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscrip
     Ok(Reply::Several(replies))
 }
 
-/// The same for what ends: what was heard until then comes first, and nothing after it.
+/// Ends subscriptions. Messages received until then come before the confirmation, none after it.
 fn unsubscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
     let names = match call.args.get(1..) {
         Some(names @ [_, ..]) => names.to_vec(),

@@ -1,73 +1,16 @@
 //! Members with their scores: one by its name, several in their order, and a whole sorted set in place of a key.
 
-use std::cmp::Ordering;
-
 use bytes::Bytes;
 
 use crate::base::kind::{Kind, Tag};
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
-use crate::commands::elements::{READ_AT_ONCE, member_of, name_of};
+pub use crate::commands::elements::scored::{Scored, place_at, score_of};
+use crate::commands::elements::{READ_AT_ONCE, name_of};
 use crate::model::look::{HeldKind, NEAR, PAGE, Span};
-use crate::model::score::{SCORE_BYTES, place_of, score_at, to_value};
-use crate::model::{Draft, Element, Fault, Look, Ttl, View, Visible};
+use crate::model::score::to_value;
+use crate::model::{Draft, Element, Fault, Look, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
-
-/// A member and its score.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Scored {
-    /// The member.
-    pub member: Bytes,
-    /// Its score.
-    pub score: f64,
-}
-
-impl Scored {
-    /// What an element of a sorted set is.
-    pub fn of(element: &Element, now: u64) -> Scored {
-        Scored {
-            member: member_of(element),
-            score: score_of(element, now),
-        }
-    }
-
-    /// What an index row stands for.
-    fn indexed(element: &Element) -> Scored {
-        let (place, name) = (element.name.first_chunk(), &element.name);
-        let score = score_at(place.map_or(0, |place| u64::from_be_bytes(*place)));
-        Scored {
-            member: name.slice(SCORE_BYTES.min(name.len())..),
-            score,
-        }
-    }
-
-    /// Where it stands: how its index row is called.
-    pub fn place(&self) -> Bytes {
-        place_at(place_of(self.score), &self.member)
-    }
-
-    /// The order of sorted sets: by score, then by member.
-    pub fn order(&self, other: &Scored) -> Ordering {
-        place_of(self.score)
-            .cmp(&place_of(other.score))
-            .then_with(|| self.member.cmp(&other.member))
-    }
-
-    /// Member and score as replies.
-    pub fn pair(self) -> (Reply, Reply) {
-        (Reply::Bulk(self.member), Reply::Double(self.score))
-    }
-}
-
-/// The name of the index row of a member whose score has this place.
-pub fn place_at(place: u64, member: &[u8]) -> Bytes {
-    [&place.to_be_bytes(), member].concat().into()
-}
-
-/// The score that an element has.
-pub fn score_of(element: &Element, now: u64) -> f64 {
-    Visible::of(element.cell.versions(), now).map_or(0.0, |visible| visible.score())
-}
 
 /// The score of a member of what was opened.
 pub fn score(
@@ -132,9 +75,10 @@ impl RankWindow {
                 from: &self.from,
                 to: self.to.as_deref(),
             };
-            let (page, next) = match self.back {
-                false => look.page_of(key, held, Tag::ZSET_INDEX, span, limit)?,
-                true => look.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?,
+            let (page, next) = if self.back {
+                look.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?
+            } else {
+                look.page_of(key, held, Tag::ZSET_INDEX, span, limit)?
             };
             let skipped = self.skip.min(page.len() as u64);
             self.skip -= skipped;
@@ -206,14 +150,13 @@ impl RankWindow {
             from: &self.from,
             to: self.to.as_deref(),
         };
-        let rows: Elements = match self.back {
-            false => Box::new(view.scroll(key, held, Tag::ZSET_INDEX, span)?),
-            true => Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?),
+        let rows: Elements = if self.back {
+            Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?)
+        } else {
+            Box::new(view.scroll(key, held, Tag::ZSET_INDEX, span)?)
         };
-        let (skip, take) = (
-            self.skip as usize,
-            usize::try_from(self.take).unwrap_or(usize::MAX),
-        );
+        let skip = self.skip as usize;
+        let take = usize::try_from(self.take).unwrap_or(usize::MAX);
         Ok(Box::new(rows.skip(skip).take(take)))
     }
 
@@ -238,10 +181,11 @@ impl RankWindow {
         };
         self.skip = 0;
         let within = place >= self.from && self.to.as_ref().is_none_or(|to| place < *to);
-        match self.back {
+        if self.back {
             // The place itself is among them.
-            true => self.to = Some([&place[..], &[0]].concat().into()),
-            false => self.from = place,
+            self.to = Some([&place[..], &[0]].concat().into());
+        } else {
+            self.from = place;
         }
         Ok(within)
     }
@@ -262,13 +206,14 @@ pub fn replace(draft: &mut Draft, key: &[u8], members: &[Scored]) -> Result<Repl
 
 /// Members in order, with or without their scores.
 pub fn shown(members: Vec<Scored>, with_scores: bool) -> Reply {
-    match with_scores {
-        true => Reply::Pairs(members.into_iter().map(Scored::pair).collect()),
-        false => Reply::Array(
+    if with_scores {
+        Reply::Pairs(members.into_iter().map(Scored::pair).collect())
+    } else {
+        Reply::Array(
             members
                 .into_iter()
                 .map(|scored| Reply::Bulk(scored.member))
                 .collect(),
-        ),
+        )
     }
 }

@@ -5,8 +5,9 @@
 //! It names another node that takes the key as well, so nothing is lost by following it. Not in a pipeline, nor in a
 //! transaction, nor while keys are watched: there an error costs more than it brings.
 //!
-//! While a node is gone, one is not always enough: a client may ask just that node for the slots, and leave it at that (redis-rs).
-//! Who has not asked here is told again, ever more rarely.
+//! While a node is gone, one is not always enough: a client may ask just that node for the slots,
+//! and leave it at that (redis-rs). A client that has not asked here is told again, ever more
+//! rarely.
 //!
 //! A client that asked for notices gets one of those first, and a `MOVED` only if it does not ask for the slots then: go-redis
 //! asks for notices, and heeds none of them unless it was configured to.
@@ -56,9 +57,10 @@ impl SlotRefresh {
             return true;
         };
         let waited = now.saturating_duration_since(last);
-        match told == hash {
-            true => waited >= AGAIN * 2_u32.saturating_pow(times - 1),
-            false => waited >= TIMEOUT || now.saturating_duration_since(since) >= CALM,
+        if told == hash {
+            waited >= AGAIN * 2_u32.saturating_pow(times - 1)
+        } else {
+            waited >= TIMEOUT || now.saturating_duration_since(since) >= CALM
         }
     }
 
@@ -147,8 +149,9 @@ mod tests {
 
     /// When a connection is told that has a command each millisecond, until it is told enough.
     fn told(hash: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (began, mut slot_refresh, mut told) =
-            (Instant::now(), SlotRefresh::default(), Vec::new());
+        let began = Instant::now();
+        let mut slot_refresh = SlotRefresh::default();
+        let mut told = Vec::new();
         for n in 0..100_000 {
             let now = began + Duration::from_millis(n);
             if slot_refresh.is_due(hash(n), now) {

@@ -1,8 +1,9 @@
 //! A connection between MULTI and EXEC: what it sends is queued, then run.
 //!
-//! Where all keys lie in one region, what reads and writes them goes to their coordinator as one command; what concerns
-//! only the connection or this node (PING, SELECT, PUBLISH) is done here once that is done, so that who is told of the
-//! change finds it. Otherwise everything runs in order, as a pipeline does.
+//! Where all keys lie in one region, what reads and writes them goes to their coordinator as one
+//! command; what concerns only the connection or this node (PING, SELECT, PUBLISH) is done here
+//! once that is done, so that a subscriber that is told of the change finds it. Otherwise
+//! everything runs in order, as a pipeline does.
 //!
 //! Commands that share no key then wait for other nodes concurrently, because many clients wrap every pipeline in
 //! MULTI.
@@ -18,6 +19,7 @@ use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::commands::core::errors::miscounted;
+use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Handler};
@@ -118,13 +120,13 @@ impl Connection {
             return self.reject(spec, error, began);
         }
         self.last = Some(spec);
-        match (spec.container, spec.name) {
-            ("", "EXEC") => {
+        match spec.in_multi {
+            InMulti::Executes => {
                 self.session.executes = true;
                 Box::pin(self.exec(node, spec, &args, began)).await;
                 self.session.executes = false;
             }
-            ("", "DISCARD" | "MULTI" | "WATCH" | "QUIT" | "RESET") => {
+            InMulti::AtOnce => {
                 self.show(Some(spec), &args);
                 let (started, _) =
                     self.server
@@ -140,14 +142,16 @@ impl Connection {
                     began,
                 );
             }
-            _ if spec.flags.has(Flags::NO_MULTI) => self.refuse(NOT_IN_MULTI.into(), began),
-            _ => self.enqueue(spec, args, db, began),
+            InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
+                self.refuse(NOT_IN_MULTI.into(), began)
+            }
+            InMulti::Queued => self.enqueue(spec, args, db, began),
         }
     }
 
     /// Refuses a command; where that is EXEC itself there is nothing left to wait for.
     fn reject(&mut self, spec: &'static Spec, error: CommandError, began: &mut Instant) {
-        if spec.name != "EXEC" {
+        if spec.in_multi != InMulti::Executes {
             return self.refuse(error, began);
         }
         self.refuse(aborted(error), began);
@@ -173,7 +177,7 @@ impl Connection {
             multi.queued = multi.queued.saturating_add(1);
             let bytes: u64 = args.iter().map(|arg| arg.len() as u64).sum();
             multi.bytes = multi.bytes.saturating_add(bytes + QUEUED_BYTES);
-            // The same bound as for a request that is not whole, and the same end.
+            // The queue has the bound of an incomplete request: beyond it the connection closes.
             self.session.closing |= multi.bytes > most;
         }
         self.queue.push(Queued {
@@ -287,7 +291,9 @@ impl Connection {
 
     /// The database of the command that follows this one, which may be a SELECT.
     fn db_after(&self, queued: &Queued) -> Db {
-        if queued.spec.name != "SELECT" || queued.denied || self.session.mode == ClientMode::Cluster
+        if !queued.spec.has(Mark::SelectsDb)
+            || queued.denied
+            || self.session.mode == ClientMode::Cluster
         {
             return queued.db;
         }
@@ -309,7 +315,7 @@ impl Connection {
         };
         // What follows a login or a change of users is checked when its turn has come.
         let changes_rights = |queued: &Queued| {
-            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.container == "ACL"
+            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.has(Mark::AboutUsers)
         };
         if !queue.iter().all(fits) || queue.iter().any(changes_rights) {
             return None;
@@ -366,9 +372,10 @@ impl Connection {
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
-            all.push(match queued.is_data() {
-                true => replies.next().unwrap_or(Reply::Nil),
-                false => self.run_queued(node, queued).await.0.reply,
+            all.push(if queued.is_data() {
+                replies.next().unwrap_or(Reply::Nil)
+            } else {
+                self.run_queued(node, queued).await.0.reply
             });
         }
         Some((
@@ -392,8 +399,10 @@ impl Connection {
         if let Some(finished) = changed(node, self.session.quorum, &watched).await {
             return (finished, None);
         }
-        let (mut done, mut last) = (Vec::with_capacity(queue.len()), None);
-        let (mut waiting, mut taken) = (Vec::new(), HashSet::new());
+        let mut done = Vec::with_capacity(queue.len());
+        let mut last = None;
+        let mut waiting = Vec::new();
+        let mut taken = HashSet::new();
         for queued in queue {
             let keys = touched(queued.spec, &queued.args);
             let may_overlap = keys

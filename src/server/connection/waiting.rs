@@ -9,9 +9,8 @@ use tokio::time::sleep;
 
 use super::{Connection, End, Running};
 use crate::commands::acl::CallSite;
-use crate::commands::core::spec::Handler;
 use crate::commands::core::waiting::BlockTimeout;
-use crate::commands::{Call, Session, Spec, resolve};
+use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::replication::access::Access;
 use crate::replication::blocking::waiting;
 use crate::replication::{Finished, Task};
@@ -34,7 +33,7 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    /// The same once it has found nothing.
+    /// The command as it waits after its first attempt has found nothing.
     pub(super) fn after(self, found: Reply, held: Option<HeldArguments>) -> Waiting {
         Waiting {
             task: waiting::from_then_on(self.task, found),
@@ -51,32 +50,28 @@ impl Connection {
         spec: Option<&'static Spec>,
         args: &Arguments,
     ) -> Option<Waiting> {
-        let spec =
-            spec.filter(|spec| spec.waits.is_some() || matches!(spec.run, Handler::Prefix(_)))?;
-        let (inner, args, quorum) = match spec.run {
-            Handler::Prefix(run) => {
-                let (quorum, at) = run(&Call { spec, args }).ok()?;
-                let args: Arguments = args.iter().skip(at).cloned().collect();
-                (resolve(&args).ok()?, args, quorum.or(self.session.quorum))
-            }
-            _ => (spec, args.clone(), self.session.quorum),
+        let spec = spec?;
+        let call = Call { spec, args };
+        let (inner, quorum) = match Prefixed::of(&call) {
+            Some(prefixed) => (prefixed.inner, prefixed.quorum.or(self.session.quorum)),
+            None => (call, self.session.quorum),
         };
-        let waits = inner.waits.filter(|_| inner.allows(args.len()))?;
-        let timeout = (waits.timeout)(&Call {
-            spec: inner,
-            args: &args,
-        })
-        .ok()??;
+        let waits = inner
+            .spec
+            .waits
+            .filter(|_| inner.spec.allows(inner.args.len()))?;
+        let timeout = (waits.timeout)(&inner).ok()??;
+        let args = inner.args.iter().cloned().collect();
         Some(Waiting {
             spec,
-            task: Task::new(inner, args, self.session.db, quorum),
+            task: Task::new(inner.spec, args, self.session.db, quorum),
             timeout,
             held: None,
         })
     }
 
-    /// Waits until the command has something, its time is over, or somebody ends its waiting; then its reply stands in the
-    /// buffer.
+    /// Waits until the command has something, its time is over, or it is unblocked; then its reply
+    /// stands in the buffer.
     pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut Stream) -> Result<(), End> {
         let Waiting {
             spec,

@@ -1,4 +1,4 @@
-//! MONITOR: commands as they come, shown to whoever watches this node.
+//! MONITOR: commands as they come, shown to the clients that monitor this node.
 //!
 //! A line leaves just before its command is run, EXEC's behind those that it runs; one of a script leaves where the script runs. What administrators do is not shown, as
 //! in Redis, and no secrets are. Nobody watching costs a command one load.
@@ -54,9 +54,10 @@ fn line(now_us: u64, db: Db, from: &str, spec: &'static Spec, args: &[Bytes]) ->
     );
     for (at, arg) in args.iter().enumerate() {
         line.push(' ');
-        match secret(at) {
-            true => quote(&slow::REDACTED, &mut line),
-            false => quote(arg, &mut line),
+        if secret(at) {
+            quote(&slow::REDACTED, &mut line)
+        } else {
+            quote(arg, &mut line)
         }
     }
     line.into()

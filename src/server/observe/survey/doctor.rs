@@ -201,23 +201,23 @@ fn health(survey: &Survey) -> Vec<Finding> {
 
 fn of_health(name: &str, own: &Own) -> Option<Finding> {
     let refused = own.text("writes_refused");
-    match () {
-        () if !refused.is_empty() => {
-            let advice = "make room or mend its disk: it goes on by itself; redynamo help RedynamoStoreFailed";
-            Some(bad(format!("{name} takes no writes: {refused}"), advice))
-        }
-        () if own.is("amnesiac") => {
-            let advice = "it gets it back from the other owners; keep those running until then";
-            Some(bad(
-                format!("{name} may have lost what it acknowledged, and does not count in quorums"),
-                advice,
-            ))
-        }
-        () if !own.is("ready") => Some(doubtful(
+    if !refused.is_empty() {
+        let advice =
+            "make room or mend its disk: it goes on by itself; redynamo help RedynamoStoreFailed";
+        Some(bad(format!("{name} takes no writes: {refused}"), advice))
+    } else if own.is("amnesiac") {
+        let advice = "it gets it back from the other owners; keep those running until then";
+        Some(bad(
+            format!("{name} may have lost what it acknowledged, and does not count in quorums"),
+            advice,
+        ))
+    } else if !own.is("ready") {
+        Some(doubtful(
             format!("{name} catches up with the others and coordinates nothing yet"),
             "wait",
-        )),
-        () => None,
+        ))
+    } else {
+        None
     }
 }
 
@@ -232,7 +232,7 @@ fn copies(survey: &Survey) -> Vec<Finding> {
     let wanted = of_databases.fold(own.number("replicas") as usize, usize::max);
     let zones: BTreeSet<&str> = survey.nodes.iter().map(|node| node.zone.as_str()).collect();
     let mut found = Vec::new();
-    // A node by itself is somebody trying things out, and knows it.
+    // A single node is taken for a trial setup.
     if survey.nodes.len() > 1 && survey.nodes.len() < wanted {
         let what = format!(
             "{wanted} copies are wanted, and there are {} nodes",
@@ -366,7 +366,7 @@ fn by_value(
     all
 }
 
-/// Who says what, if they do not all say the same.
+/// Which nodes report which value, if they disagree.
 fn different(values: &BTreeMap<String, Vec<&str>>) -> Option<String> {
     let said = |(value, nodes): (&String, &Vec<&str>)| format!("{value:?} at {}", nodes.join(", "));
     (values.len() > 1).then(|| values.iter().map(said).collect::<Vec<_>>().join("; "))

@@ -37,11 +37,14 @@ pub const COLUMNS: [Column; 11] = [
 
 /// How a node is, in a word or two.
 fn state(own: &Own) -> &'static str {
-    match () {
-        () if !own.text("writes_refused").is_empty() => "read only",
-        () if own.is("amnesiac") => "recovering",
-        () if !own.is("ready") => "catching up",
-        () => "live",
+    if !own.text("writes_refused").is_empty() {
+        "read only"
+    } else if own.is("amnesiac") {
+        "recovering"
+    } else if !own.is("ready") {
+        "catching up"
+    } else {
+        "live"
     }
 }
 
@@ -139,7 +142,7 @@ pub fn text(survey: &Survey) -> String {
     out
 }
 
-/// The same for programs.
+/// The status of a cluster as JSON.
 pub fn to_json(survey: &Survey) -> Value {
     let node = |node: &SurveyedNode| {
         let own = node.own.as_ref().ok();
@@ -195,7 +198,7 @@ pub fn duration(seconds: f64) -> String {
     }
 }
 
-/// The same of a size.
+/// A size in bytes, formatted for people.
 pub fn bytes(count: f64) -> String {
     let units = ["B", "KB", "MB", "GB", "TB"];
     let at = (0..units.len() - 1)

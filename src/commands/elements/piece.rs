@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 
-use super::elements::member_of;
-use super::zset::Scored;
+use super::member_of;
+use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::model::look::HeldKind;
@@ -15,7 +15,7 @@ use crate::model::{Element, Fault, Look, order};
 
 /// Most elements of a set or hash that Redis may keep in one piece.
 pub const MOST: u64 = 512;
-/// The same of a sorted set, and of a set that has others than integers.
+/// That limit for a sorted set, and for a set that holds more than integers.
 const MOST_SORTED: u64 = 128;
 /// Longest of them, in bytes.
 const LONGEST: usize = 64;
@@ -33,7 +33,8 @@ pub fn encoding(
     if held.count > most {
         return Ok((table, None));
     }
-    let (now, mut elements) = (look.now(), Vec::new());
+    let now = look.now();
+    let mut elements = Vec::new();
     look.each(key, held, |element| {
         elements.push(element);
         Ok::<(), Fault>(())

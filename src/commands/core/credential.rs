@@ -1,0 +1,72 @@
+//! What a client logs in with, and the rights that its session has afterwards.
+
+use std::fmt;
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+
+use super::call::Call;
+use super::denial::Denial;
+use crate::base::id::Db;
+
+/// What a client shows to be a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Credential {
+    /// Nothing: enough for a user with `nopass`.
+    Nothing,
+    /// A password.
+    Password(PasswordHash),
+    /// A certificate that names the user.
+    Certificate,
+}
+
+/// The SHA-256 of a password in hexadecimal digits, as Redis keeps it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct PasswordHash(pub(in crate::commands) [u8; 64]);
+
+impl PasswordHash {
+    /// Hashes a password.
+    pub fn of(password: &[u8]) -> PasswordHash {
+        let mut digits = [0; 64];
+        for (pair, byte) in digits
+            .chunks_exact_mut(2)
+            .zip(digest(&SHA256, password).as_ref())
+        {
+            pair.copy_from_slice(
+                &[byte >> 4, byte & 15].map(|half| b"0123456789abcdef"[usize::from(half)]),
+            );
+        }
+        PasswordHash(digits)
+    }
+
+    /// The digits.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for PasswordHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
+/// What a session remembers of its user.
+#[derive(Debug, Clone, Default)]
+pub struct Login {
+    /// The user, unless it may do everything.
+    pub(in crate::commands) restricted: Option<Arc<dyn Rights>>,
+    /// How often a user of this name had been removed before the login.
+    pub removals: u64,
+    /// The generation of the users at which the user was looked up.
+    pub(in crate::commands) generation: u64,
+}
+
+/// The rights of a user that may not do everything.
+pub trait Rights: fmt::Debug + Send + Sync {
+    /// Whether the user may make a call in a database.
+    fn check(&self, call: &Call, db: Db) -> Result<(), Denial>;
+
+    /// Whether the user may be subscribed to a channel, or to a pattern.
+    fn has_channel(&self, name: &[u8], is_pattern: bool) -> bool;
+}

@@ -1,0 +1,153 @@
+//! `DYNAMO.WITH` and `DYNAMO.TRACE`: prefixes, which look up the command that follows them.
+
+use bytes::Bytes;
+
+use super::resolve;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::CommandError;
+use crate::commands::core::handling::Mark;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Flags, Handler, Keys, PrefixOptions, Spec};
+use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
+
+pub(super) const WITH: Spec = sub(
+    "WITH",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT] [REPORT] command [arg ...]",
+    Handler::Prefix(with),
+)
+.doc(
+    "Runs one command with a quorum of its own; with REPORT, says which replicas answered.",
+    SINCE,
+    "As the command that follows",
+)
+.arity(-3)
+.flags(Flags::MOVABLEKEYS)
+.keys(Keys::Found(keys_of_inner));
+pub(super) const TRACE: Spec = sub(
+    "TRACE",
+    "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]",
+    Handler::Prefix(trace),
+)
+.doc(
+    "Runs one command and says what became of it, step by step, with the time of each.",
+    SINCE,
+    "As the command that follows",
+)
+.arity(-3)
+.flags(Flags::MOVABLEKEYS)
+.keys(Keys::Found(keys_of_inner))
+.mark(Mark::Traces);
+
+/// A call with a prefix, taken apart.
+#[derive(Debug, Clone, Copy)]
+pub struct Prefixed<'a> {
+    /// What the prefix asks for.
+    pub quorum: Quorum,
+    /// The command behind the prefix, which is never another prefix.
+    pub inner: Call<'a>,
+}
+
+impl<'a> Prefixed<'a> {
+    /// Parses a call whose handler is `Handler::Prefix(options)`.
+    pub fn parse(call: &Call<'a>, options: PrefixOptions) -> Result<Prefixed<'a>, CommandError> {
+        let (quorum, at) = options(call)?;
+        let args = call.args.get(at..).unwrap_or_default();
+        let spec = resolve(args)?;
+        if matches!(spec.run, Handler::Prefix(_)) {
+            return Err("ERR DYNAMO WITH and DYNAMO TRACE cannot be nested".into());
+        }
+        Ok(Prefixed {
+            quorum,
+            inner: Call { spec, args },
+        })
+    }
+
+    /// Parses any call; none unless it is a valid prefix before a valid command.
+    #[inline]
+    pub fn of(call: &Call<'a>) -> Option<Prefixed<'a>> {
+        let Handler::Prefix(options) = call.spec.run else {
+            return None;
+        };
+        Prefixed::parse(call, options).ok()
+    }
+}
+
+/// The options of `DYNAMO.WITH`, and the position of the command behind them.
+fn with(call: &Call) -> Result<(Quorum, usize), CommandError> {
+    let mut rest = call.cursor(first(call));
+    let quorum = take_quorum(&mut rest)?;
+    if rest.rest().is_empty() {
+        return Err("ERR DYNAMO WITH needs a command".into());
+    }
+    Ok((quorum, call.args.len() - rest.rest().len()))
+}
+
+fn trace(call: &Call) -> Result<(Quorum, usize), CommandError> {
+    let (mut quorum, at) = with(call)?;
+    quorum.trace = true;
+    Ok((quorum, at))
+}
+
+/// The position of the command behind a prefix, whether or not that command exists.
+pub fn inner_at(call: &Call) -> Option<usize> {
+    let Handler::Prefix(options) = call.spec.run else {
+        return None;
+    };
+    options(call).ok().map(|(_, at)| at)
+}
+
+/// The keys of the command that a prefix runs.
+fn keys_of_inner(args: &[Bytes]) -> Vec<usize> {
+    let Ok(spec) = resolve(args) else {
+        return Vec::new();
+    };
+    let Some(Prefixed { inner, .. }) = Prefixed::of(&Call { spec, args }) else {
+        return Vec::new();
+    };
+    let skipped = args.len() - inner.args.len();
+    let positions = inner.spec.keys.positions(inner.args);
+    positions.into_iter().map(|at| at + skipped).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::inline;
+
+    #[test]
+    fn a_prefix_says_how_the_command_behind_it_is_to_be_run() {
+        let split_of = |line: &str| {
+            let args = inline::split(line.as_bytes()).unwrap();
+            with(&Call {
+                spec: resolve(&args).unwrap(),
+                args: &args,
+            })
+        };
+        let plain = Quorum::default();
+        assert_eq!(split_of("DYNAMO WITH GET k"), Ok((plain, 2)));
+        let asked = Quorum {
+            write: Some(3),
+            strict: Some(true),
+            report: true,
+            ..plain
+        };
+        assert_eq!(
+            split_of("DYNAMO.WITH strict W 3 REPORT SET k v"),
+            Ok((asked, 5))
+        );
+        assert_eq!(
+            split_of("DYNAMO WITH R 1 GET k"),
+            Ok((
+                Quorum {
+                    read: Some(1),
+                    ..plain
+                },
+                4
+            ))
+        );
+        assert!(
+            split_of("DYNAMO WITH STRICT REPORT").is_err()
+                && split_of("DYNAMO WITH R GET k").is_err()
+        );
+    }
+}
