@@ -26,12 +26,14 @@ fn sources(directory: &Path) -> String {
     let entries = std::fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path());
-    let text = |path: std::path::PathBuf| match path.is_dir() {
-        true => sources(&path),
-        false if path.extension().is_some_and(|kind| kind == "rs") => {
+    let text = |path: std::path::PathBuf| {
+        if path.is_dir() {
+            sources(&path)
+        } else if path.extension().is_some_and(|kind| kind == "rs") {
             std::fs::read_to_string(&path).unwrap()
+        } else {
+            String::new()
         }
-        false => String::new(),
     };
     entries.map(text).collect()
 }

@@ -211,12 +211,13 @@ impl Engine {
             return Ok(known.made.clone());
         }
         let code = program.text.get(program.code..).unwrap_or_default();
-        let made = match is_library {
-            true => Made::Library(self.loaded(code)?),
-            false => Made::Script(
+        let made = if is_library {
+            Made::Library(self.loaded(code)?)
+        } else {
+            Made::Script(
                 compile(&self.lua, code, "@user_script")
                     .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?,
-            ),
+            )
         };
         self.compiled.insert(
             program.sha.clone(),
@@ -322,9 +323,10 @@ impl Engine {
                 may_give_many,
             ))
         })?;
-        match done {
-            true => to_reply(&value, self.protocol.get()),
-            false => Ok(Reply::Error(error_text(&value, run))),
+        if done {
+            to_reply(&value, self.protocol.get())
+        } else {
+            Ok(Reply::Error(error_text(&value, run)))
         }
     }
 

@@ -233,12 +233,13 @@ fn integer(
         }
     };
     let whole = value as i64;
-    match (least..=most).contains(&whole) {
-        true => Ok(Some(whole)),
-        false => Err(format!(
-            "bad argument #1 to '{name}' (expected integer between {least} and {most})"
+    if (least..=most).contains(&whole) {
+        Ok(Some(whole))
+    } else {
+        Err(
+            format!("bad argument #1 to '{name}' (expected integer between {least} and {most})")
+                .into(),
         )
-        .into()),
     }
 }
 
@@ -335,9 +336,10 @@ impl Writer {
         } = self.settings;
         if sparse_ratio > 0 && highest > count.saturating_mul(sparse_ratio) && highest > sparse_safe
         {
-            return match sparse_convert {
-                true => Ok(None),
-                false => Err("Cannot serialise table: excessively sparse array".into()),
+            return if sparse_convert {
+                Ok(None)
+            } else {
+                Err("Cannot serialise table: excessively sparse array".into())
             };
         }
         Ok(Some(highest))
@@ -553,13 +555,14 @@ impl Reader<'_> {
 
     fn descend(&mut self) -> Result<(), Failure> {
         self.depth += 1;
-        match self.depth > self.settings.decode_depth.min(MAX_DEPTH) {
-            true => Err(format!(
+        if self.depth > self.settings.decode_depth.min(MAX_DEPTH) {
+            Err(format!(
                 "Found too many nested data structures ({}) at character {}",
                 self.depth, self.at
             )
-            .into()),
-            false => Ok(()),
+            .into())
+        } else {
+            Ok(())
         }
     }
 

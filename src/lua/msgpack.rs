@@ -125,9 +125,10 @@ fn unpack_all(
         }
         values.push(reader.value(0)?);
     }
-    match reader.at < text.len() && !too_many.is_empty() {
-        true => Err(too_many.into()),
-        false => Ok((values, reader.at)),
+    if reader.at < text.len() && !too_many.is_empty() {
+        Err(too_many.into())
+    } else {
+        Ok((values, reader.at))
     }
 }
 

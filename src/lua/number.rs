@@ -23,9 +23,10 @@ pub(super) fn put_number(value: f64, digits: usize, out: &mut Vec<u8>) {
 
 /// Without zeros at the end of a fraction.
 fn trimmed(text: &str) -> &str {
-    match text.contains('.') {
-        true => text.trim_end_matches('0').trim_end_matches('.'),
-        false => text,
+    if text.contains('.') {
+        text.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        text
     }
 }
 

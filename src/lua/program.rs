@@ -55,9 +55,10 @@ impl Program {
     /// # Errors
     /// Redis' own for what is wrong with it.
     pub fn new(text: Bytes) -> Result<Program, String> {
-        let (code, permissions) = match text.starts_with(b"#!") {
-            true => read_shebang(&text)?,
-            false => (0, Permissions::default()),
+        let (code, permissions) = if text.starts_with(b"#!") {
+            read_shebang(&text)?
+        } else {
+            (0, Permissions::default())
         };
         Ok(Program {
             sha: sha1_hex(&text).into(),

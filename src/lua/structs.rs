@@ -192,9 +192,12 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
         }
         out.resize(out.len() + skipped, 0);
         let big = format.layout.big;
-        let mut put = |bytes: &[u8]| match big {
-            true => out.extend(bytes.iter().rev()),
-            false => out.extend(bytes),
+        let mut put = |bytes: &[u8]| {
+            if big {
+                out.extend(bytes.iter().rev())
+            } else {
+                out.extend(bytes)
+            }
         };
         match field {
             Field::Nothing => continue,

@@ -74,9 +74,10 @@ fn single(lua: &Lua, name: &str, value: Value) -> mlua::Result<Value> {
 
 /// An error as scripts see it: its first word is its code, and what has none gets one.
 pub(super) fn error(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
-    let text = match text.contains(&b' ') {
-        true => lua.create_string(text)?,
-        false => lua.create_string([b"ERR ", text].concat())?,
+    let text = if text.contains(&b' ') {
+        lua.create_string(text)?
+    } else {
+        lua.create_string([b"ERR ", text].concat())?
     };
     single(lua, "err", Value::String(text))
 }
@@ -216,9 +217,10 @@ fn to_reply_at(
 
 /// As C turns a double into an integer on x86: what does not fit is the least there is.
 fn truncated(number: f64) -> i64 {
-    match number.abs() < 9_223_372_036_854_775_808.0 {
-        true => number as i64,
-        false => i64::MIN,
+    if number.abs() < 9_223_372_036_854_775_808.0 {
+        number as i64
+    } else {
+        i64::MIN
     }
 }
 

@@ -59,12 +59,13 @@ impl Limits {
     /// Most arguments, and the longest, of what needs no closer look.
     #[inline]
     fn ordinary(&self) -> (usize, usize) {
-        match self.authenticated {
-            true => (self.max_arguments, self.max_bulk),
-            false => (
+        if self.authenticated {
+            (self.max_arguments, self.max_bulk)
+        } else {
+            (
                 self.max_arguments.min(MAX_ARGUMENTS_UNAUTHENTICATED),
                 self.max_bulk.min(MAX_BULK_UNAUTHENTICATED),
-            ),
+            )
         }
     }
 }

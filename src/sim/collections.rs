@@ -300,13 +300,14 @@ pub(super) fn elements_of(
             found.extend(page);
             from = next;
         }
-        match held.count == found.len() as u64 {
-            true => Ok(()),
-            false => Err(Fault::Store(format!(
+        if held.count == found.len() as u64 {
+            Ok(())
+        } else {
+            Err(Fault::Store(format!(
                 "{} elements are counted and {} are there",
                 held.count,
                 found.len()
-            ))),
+            )))
         }
     });
     read.map(|()| found).map_err(|fault| fault.to_string())

@@ -150,10 +150,12 @@ impl SimEnv {
     /// How long the next batch takes to reach the disk.
     pub fn commit_delay(&self) -> Duration {
         let mut rng = self.rng.lock();
-        let longest = match self.slow_disk.load(Ordering::Relaxed) {
-            true => 400,
-            false if rng.chance(0.02) => 100,
-            false => 5,
+        let longest = if self.slow_disk.load(Ordering::Relaxed) {
+            400
+        } else if rng.chance(0.02) {
+            100
+        } else {
+            5
         };
         Duration::from_millis(rng.below(longest))
     }

@@ -146,13 +146,12 @@ fn is_healed(lost: &Knowledge, all: &[Knowledge], need: &dyn Fn(Db) -> usize) ->
     lost.iter().all(|(region, lost)| {
         let need = need(region.db);
         let now: Vec<&Known> = all.iter().filter_map(|known| known.get(region)).collect();
-        dots(&lost.seen).all(|dot| match lost.live.contains(&dot) {
-            true => {
+        dots(&lost.seen).all(|dot| {
+            if lost.live.contains(&dot) {
                 let seen = now.iter().filter(|known| known.seen.contains(dot)).count();
                 seen == 0 || seen >= need
-            }
-            // That it is gone is known where it was seen and is not.
-            false => {
+            } else {
+                // That it is gone is known where it was seen and is not.
                 let gone = |known: &&&Known| known.seen.contains(dot) && !known.live.contains(&dot);
                 !now.iter().any(|known| known.live.contains(&dot))
                     || now.iter().filter(gone).count() >= need

@@ -267,12 +267,11 @@ impl Net {
         let Some(host) = state.hosts.get_mut(&id) else {
             return;
         };
-        let held = match paused {
-            true => {
-                host.paused.get_or_insert_default();
-                Vec::new()
-            }
-            false => host.paused.take().unwrap_or_default(),
+        let held = if paused {
+            host.paused.get_or_insert_default();
+            Vec::new()
+        } else {
+            host.paused.take().unwrap_or_default()
         };
         for event in held {
             state.push(Instant::now(), event);

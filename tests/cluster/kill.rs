@@ -63,10 +63,12 @@ enum Outcome {
 
 impl Outcome {
     fn of_error(text: &str) -> Outcome {
-        match text.starts_with("NOREPLICAS") {
-            true => Outcome::Refused(text.to_owned()),
-            false if text.starts_with("UNKNOWN") => Outcome::Unknown(text.to_owned()),
-            false => panic!("an error that says neither done nor unknown: {text}"),
+        if text.starts_with("NOREPLICAS") {
+            Outcome::Refused(text.to_owned())
+        } else if text.starts_with("UNKNOWN") {
+            Outcome::Unknown(text.to_owned())
+        } else {
+            panic!("an error that says neither done nor unknown: {text}")
         }
     }
 }

@@ -373,22 +373,19 @@ fn a_script_that_does_not_end_is_ended() {
                 ("PONG".into(), "OK".into())
             );
         }
-        match killed {
-            true => {
-                assert!(asked.say("FUNCTION KILL").error().starts_with("BUSY"));
-                assert_eq!(asked.say("SCRIPT KILL"), "OK".into());
-                assert!(caught.read().unwrap().error().contains("killed by user"));
-            }
-            false => {
-                assert!(asked.say("SCRIPT KILL").error().starts_with("UNKILLABLE"));
-                assert!(
-                    caught
-                        .read()
-                        .unwrap()
-                        .error()
-                        .contains("longer than script-timeout-ms")
-                );
-            }
+        if killed {
+            assert!(asked.say("FUNCTION KILL").error().starts_with("BUSY"));
+            assert_eq!(asked.say("SCRIPT KILL"), "OK".into());
+            assert!(caught.read().unwrap().error().contains("killed by user"));
+        } else {
+            assert!(asked.say("SCRIPT KILL").error().starts_with("UNKILLABLE"));
+            assert!(
+                caught
+                    .read()
+                    .unwrap()
+                    .error()
+                    .contains("longer than script-timeout-ms")
+            );
         }
         assert_eq!(asked.say("GET {b}k"), Value::Nil);
     }

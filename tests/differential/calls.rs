@@ -187,10 +187,12 @@ impl Caller {
     /// Gives ranges by score or by name the bounds that they take.
     fn bound(&mut self, spec: &Spec, words: &mut [String]) {
         let has = |option: &str| words.iter().any(|word| word == option);
-        let pool = match spec.name.contains("LEX") || has("BYLEX") {
-            true => NAMES,
-            false if has("BYSCORE") => BOUNDS,
-            false => return,
+        let pool = if spec.name.contains("LEX") || has("BYLEX") {
+            NAMES
+        } else if has("BYSCORE") {
+            BOUNDS
+        } else {
+            return;
         };
         let first = if spec.name == "ZRANGESTORE" { 3 } else { 2 };
         (first..first + 2).for_each(|at| words[at] = self.one_of(pool));
@@ -217,9 +219,10 @@ impl Caller {
         if argument.token == Some("STREAMS") {
             self.times = Some(1 + self.rng.below(3) as usize);
         }
-        let times = match argument.multiple {
-            true => self.times.unwrap_or_else(|| 1 + self.rng.below(3) as usize),
-            false => 1,
+        let times = if argument.multiple {
+            self.times.unwrap_or_else(|| 1 + self.rng.below(3) as usize)
+        } else {
+            1
         };
         for time in 0..times {
             if time == 0 || argument.multiple_token {

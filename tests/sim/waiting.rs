@@ -80,9 +80,10 @@ fn who_waits_outlives_the_coordinator() {
             let (waits, pushes) = ((at + 1) % 3, (at + 2) % 3);
             let trouble = async {
                 sleep(Duration::from_millis(500)).await;
-                match pauses {
-                    true => world.set_paused(at, true),
-                    false => world.crash(at, Crash::Kill),
+                if pauses {
+                    world.set_paused(at, true);
+                } else {
+                    world.crash(at, Crash::Kill);
                 }
                 // The others notice.
                 sleep(Duration::from_secs(4)).await;
