@@ -1,12 +1,12 @@
-//! Disks that fill up, break and hang below running nodes. Needs root for file systems of its own, and strace for disks
-//! that break; what cannot be had is skipped, and said. `REDYNAMO_DISK_MB=1000` has disks that fill up with data be larger.
+//! Disks that fill up below running nodes. Mounting them needs root; without it the tests are
+//! skipped, and say so. `REDYNAMO_DISK_MB=1000` enlarges the disks that are filled with data.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
@@ -102,7 +102,7 @@ fn write_until_refused(wire: &mut Wire, first: usize) -> (usize, String) {
     unreachable!("there are enough numbers")
 }
 
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < TIMEOUT, "not in time: {what}");
@@ -119,7 +119,7 @@ fn info(wire: &mut Wire, name: &str) -> String {
         .to_owned()
 }
 
-fn takes_writes(port: u16) -> bool {
+pub fn takes_writes(port: u16) -> bool {
     Wire::open(port)
         .and_then(|mut wire| wire.try_call(&["SET", "probe", "x"]))
         .is_ok_and(|reply| !reply.is_error())
@@ -647,162 +647,4 @@ fn full_disk_among_three(words: &[&str], says: &str) {
             );
         }
     }
-}
-
-const SYNCS: &str = "fsync,fdatasync";
-/// In microseconds: for longer than the test may take.
-const HANGS: &str = "delay_enter=300000000";
-
-/// strace, attached to a process: some of its system calls do something else.
-struct Injection(Child);
-
-impl Injection {
-    /// None, and a word on why, if processes cannot be traced here.
-    fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Option<Injection> {
-        let mut command = Command::new("strace");
-        let (trace, inject) = (format!("trace={calls}"), format!("inject={calls}:{fault}"));
-        command.args([
-            "-f",
-            "-qq",
-            "-e",
-            &trace,
-            "-e",
-            &inject,
-            "-p",
-            &pid.to_string(),
-        ]);
-        files.iter().for_each(|file| {
-            command.arg("-P").arg(file);
-        });
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let Ok(mut child) = command.spawn() else {
-            skip("strace is not installed");
-            return None;
-        };
-        let traced = || {
-            fs::read_to_string(format!("/proc/{pid}/status"))
-                .unwrap()
-                .contains("TracerPid:\t0\n")
-        };
-        let began = Instant::now();
-        while traced() {
-            if child.try_wait().unwrap().is_some() || began.elapsed() > TIMEOUT {
-                skip("strace may not trace other processes here");
-                return None;
-            }
-            sleep(Duration::from_millis(10));
-        }
-        Some(Injection(child))
-    }
-}
-
-impl Drop for Injection {
-    fn drop(&mut self) {
-        // One that is in the middle of a delay hears nothing else; what it traced goes on without it.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-#[test]
-fn a_disk_that_does_not_sync_is_sick_until_it_does() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(dir.path(), "single", &["--appendfsync", "always"]);
-    node.serve();
-    let mut wire = node.wire();
-    assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let Some(broken) = Injection::into(node.pid(), SYNCS, "error=EIO", &[]) else {
-        return;
-    };
-    let failed = wire.say("SET during x");
-    assert!(failed.error().starts_with("UNKNOWN"), "{failed:?}");
-    let mut wire = node.wire();
-    wait_until("writes are refused", || {
-        wire.say("SET during y")
-            .error()
-            .starts_with("MISCONF not done")
-    });
-    assert_eq!(wire.say("GET before"), Value::from("x"));
-    sleep(Duration::from_secs(2));
-    assert!(
-        wire.say("SET during y").is_error(),
-        "a disk that does not sync is not taken for well"
-    );
-    drop(broken);
-    wait_until("writes are taken again", || takes_writes(node.port));
-    assert_eq!(
-        (wire.say("GET before"), wire.say("SET after x")),
-        (Value::from("x"), Value::from("OK"))
-    );
-    assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
-}
-
-#[test]
-fn a_disk_that_hangs_ends_the_process_with_a_word_for_whoever_starts_it_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(
-        dir.path(),
-        "single",
-        &["--appendfsync", "always", "--disk-stall-timeout", "2"],
-    );
-    node.serve();
-    let mut wire = node.wire();
-    assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let Some(hanging) = Injection::into(node.pid(), SYNCS, HANGS, &[]) else {
-        return;
-    };
-    let began = Instant::now();
-    let unknown = wire.say("SET during x");
-    assert!(unknown.error().starts_with("UNKNOWN"), "{unknown:?}");
-    assert!(
-        began.elapsed() < Duration::from_secs(20),
-        "nobody waits for ever"
-    );
-    let mut wire = node.wire();
-    assert!(
-        wire.say("SET during y")
-            .error()
-            .starts_with("MISCONF not done")
-    );
-    node.wait_until_it_says("cannot be recovered by this process: a write to it does not return");
-    // Nothing is left to be traced: what hangs in the disk's queue ends with the process.
-    drop(hanging);
-    assert_eq!(node.wait_for_the_end().code(), Some(1));
-}
-
-#[test]
-fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_serves() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(
-        dir.path(),
-        "single",
-        &["--io-threads", "1", "--disk-stall-timeout", "2"],
-    );
-    node.serve();
-    let mut wire = node.wire();
-    assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let wal = fs::read_dir(node.dir.join("journal"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path());
-    let wal: Vec<PathBuf> = wal.collect();
-    let Some(hanging) = Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal)
-    else {
-        return;
-    };
-    wire.send(&request(&["SET", "during", "x"])).unwrap();
-    let began = Instant::now();
-    while !["this process ends", "cannot be recovered by this process"]
-        .iter()
-        .any(|said| node.log().contains(said))
-    {
-        assert!(began.elapsed() < TIMEOUT, "{}", node.log());
-        sleep(Duration::from_millis(20));
-    }
-    drop(hanging);
-    assert_eq!(node.wait_for_the_end().code(), Some(1));
-    node.serve();
-    assert_eq!(node.wire().say("GET before"), Value::from("x"));
 }

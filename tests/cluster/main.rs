@@ -12,6 +12,7 @@ mod clients;
 mod cluster_mode;
 mod crowd;
 mod disk;
+mod disk_faults;
 mod export;
 mod founding;
 mod frozen;

@@ -35,6 +35,7 @@ mod scenarios;
 mod slow;
 mod streams;
 mod takeover;
+mod terms;
 mod traffic;
 mod transactions;
 mod waiting;

@@ -1,0 +1,208 @@
+//! A coordinator learns of later terms and missed writes before it writes: see rule 7 (terms).
+
+use std::time::Duration;
+
+use redynamo::base::id::{Db, Partition, Region, Term};
+use redynamo::commands::core::session::Quorum;
+use redynamo::model::RowKey;
+use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
+use tokio::time::sleep;
+
+use super::ranked::{Cluster, STRICT, bulk};
+use super::scenarios::config;
+use super::simulate;
+
+/// With W = N a claim needs no grant. Learning of the later term only from the write would mean UNKNOWN in a healthy
+/// cluster.
+#[test]
+fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_one() {
+    for seed in 0..10 {
+        simulate(async {
+            let cluster = Cluster::start(3, seed).await;
+            assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
+            let node = cluster.world.id(cluster.order[2]);
+            let term = |number| [(Partition(0), Term { number, node })];
+            // The third had taken itself for the coordinator, and only one of its claims was heard.
+            cluster.node(2).replica().grant(&term(9)).unwrap();
+            cluster.node(0).replica().grant(&term(8)).unwrap();
+            assert_eq!(
+                cluster.ask(0, STRICT, "DYNAMO.WITH W 3 GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
+            cluster.world.end();
+        });
+    }
+}
+
+/// A returning owner may know a later term. The coordinator has it grant the terms again, or the next strict write
+/// would be UNKNOWN.
+#[test]
+fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_something_is_written()
+{
+    for seed in 0..10 {
+        simulate(async {
+            let cluster = Cluster::of(config(2, 2, 1), seed).await;
+            assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
+            cluster.part(0, 1, Some(Cut::Refuse));
+            cluster.follows(1, 1).await;
+            // It has claimed, and nobody else had to grant it.
+            let (partition, node) = (Partition(0), cluster.world.id(cluster.order[1]));
+            let number = cluster.node(0).replica().term(partition).number + 1;
+            cluster
+                .node(1)
+                .replica()
+                .grant(&[(partition, Term { number, node })])
+                .unwrap();
+            cluster.heal().await;
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
+            cluster.world.end();
+        });
+    }
+}
+
+/// Two owners of which each hears nothing of the other, until `parted` says that it is enough; the second has claimed a term,
+/// and nobody else had to grant it.
+async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> bool) -> Cluster {
+    let cluster = Cluster::of(config(2, 2, 1), seed).await;
+    assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
+    cluster.part(0, 1, Some(Cut::Refuse));
+    cluster.follows(1, 1).await;
+    while !parted(&cluster) {
+        sleep(Duration::from_millis(1)).await;
+    }
+    let (partition, node) = (Partition(0), cluster.world.id(cluster.order[1]));
+    let number = cluster.node(0).replica().term(partition).number + 1;
+    cluster
+        .node(1)
+        .replica()
+        .grant(&[(partition, Term { number, node })])
+        .unwrap();
+    cluster.world.net.heal_all();
+    cluster
+}
+
+fn sees(cluster: &Cluster, by: usize, other: usize) -> bool {
+    cluster
+        .node(by)
+        .coordinator
+        .view
+        .load()
+        .counts(cluster.world.id(cluster.order[other]))
+}
+
+/// The returning owner may have coordinated briefly; hearing of its term only from a write would make that write
+/// UNKNOWN.
+#[test]
+fn who_came_up_a_moment_ago_is_asked_for_its_terms_before_anything_strict_is_evaluated() {
+    for seed in 0..10 {
+        simulate(async {
+            let cluster = with_a_later_term_elsewhere(seed, |cluster| !sees(cluster, 0, 1)).await;
+            while !(sees(&cluster, 0, 1) && sees(&cluster, 1, 0)) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
+            cluster.world.end();
+        });
+    }
+}
+
+#[test]
+fn who_leaves_coordinating_to_one_that_never_missed_it_says_under_which_term_it_did() {
+    for seed in 0..10 {
+        simulate(async {
+            let cluster = with_a_later_term_elsewhere(seed, |_| true).await;
+            cluster.follows(1, 0).await;
+            sleep(Duration::from_millis(50)).await;
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
+            cluster.world.end();
+        });
+    }
+}
+
+/// What it missed had replaced a value that it still has: if the clock of that ran ahead, it would hide the next one.
+#[test]
+fn whoever_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_for_it() {
+    for seed in 0..10 {
+        simulate(async {
+            let cluster = Cluster::start(3, seed).await;
+            let all = Quorum {
+                write: Some(3),
+                ..STRICT
+            };
+            assert_eq!(cluster.ask(0, all, "SET k first").await, Reply::ok());
+            cluster.part(0, 2, Some(Cut::Refuse));
+            assert_eq!(
+                cluster
+                    .ask(
+                        0,
+                        Quorum {
+                            write: Some(1),
+                            ..STRICT
+                        },
+                        "SET k missed"
+                    )
+                    .await,
+                Reply::ok()
+            );
+            cluster.part(0, 2, None);
+            cluster.part(0, 1, Some(Cut::Refuse));
+            assert_eq!(cluster.ask(0, STRICT, "SET k last").await, Reply::ok());
+            let region = Region {
+                db: Db(0),
+                partition: Partition(0),
+            };
+            let cell = cluster
+                .node(2)
+                .replica()
+                .cell(region, &RowKey::head(Db(0), b"k"))
+                .unwrap();
+            assert_eq!(cell.versions().len(), 1, "seed {seed}");
+            cluster.heal().await;
+            cluster.world.end();
+        });
+    }
+}
+
+/// Back before anybody missed it, it sees the others one after the other, and takes each for the coordinator in turn.
+#[test]
+fn whoever_was_away_for_a_moment_deposes_nobody_once_something_is_written() {
+    for seed in 0..10 {
+        simulate(async {
+            let mut config = config(3, 3, 1);
+            config.options.write_quorum = 3;
+            let cluster = Cluster::of(config, seed).await;
+            assert_eq!(cluster.ask(0, STRICT, "SET k a").await, Reply::ok());
+            cluster.part(0, 2, Some(Cut::Refuse));
+            cluster.part(1, 2, Some(Cut::Refuse));
+            cluster.kill(2);
+            cluster.revive(2);
+            for other in [1, 0] {
+                cluster.follows(2, other + 1).await;
+                sleep(Duration::from_millis(20)).await;
+                cluster.part(other, 2, None);
+            }
+            cluster.follows(2, 0).await;
+            sleep(Duration::from_millis(300)).await;
+            assert_eq!(
+                cluster.ask(0, STRICT, "GETSET k b").await,
+                bulk("a"),
+                "seed {seed}"
+            );
+            cluster.world.end();
+        });
+    }
+}

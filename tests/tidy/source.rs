@@ -1,0 +1,138 @@
+//! The files that the rules read, and how a rule is run over them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// A file below the root, and what is in it.
+pub struct Source {
+    pub path: String,
+    pub text: String,
+}
+
+impl Source {
+    pub fn new(path: &str, text: &str) -> Source {
+        Source {
+            path: path.to_owned(),
+            text: text.to_owned(),
+        }
+    }
+
+    /// The room that a file of `src/` belongs to: its first directory, or its own name.
+    pub fn room(&self) -> Option<&str> {
+        let inner = self.path.strip_prefix("src/")?;
+        let name = inner.split('/').next().unwrap_or(inner);
+        Some(name.strip_suffix(".rs").unwrap_or(name))
+    }
+
+    /// Whether the file is there for tests only.
+    pub fn is_test(&self) -> bool {
+        let name = self.path.rsplit('/').next().unwrap_or_default();
+        !self.path.starts_with("src/")
+            || name.starts_with("test")
+            || ["_tests.rs", "suite.rs", "harness.rs"]
+                .iter()
+                .any(|end| name.ends_with(end))
+    }
+
+    /// Numbered lines of code without comments and without what is compiled for tests only.
+    pub fn code(&self) -> impl Iterator<Item = (usize, &str)> {
+        let lines = self
+            .text
+            .lines()
+            .enumerate()
+            .map(|(at, line)| (at + 1, line));
+        lines
+            .take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
+            .map(|(at, line)| (at, without_comment(line)))
+    }
+
+    pub fn report(&self, line: usize, what: &str) -> String {
+        format!("{}:{line}: {what}", self.path)
+    }
+}
+
+fn without_comment(line: &str) -> &str {
+    let code = line.split("//").next().unwrap_or(line);
+    if line.contains("://") { line } else { code }
+}
+
+/// Every file of ours that is written in Rust or Python.
+pub fn sources() -> Vec<Source> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files = Vec::new();
+    for room in ["src", "tests", "benches"] {
+        collect(&root.join(room), &mut files);
+    }
+    files.sort();
+    let read = |file: PathBuf| Source {
+        path: file
+            .strip_prefix(root)
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .to_owned(),
+        text: fs::read_to_string(&file).unwrap(),
+    };
+    files.into_iter().map(read).collect()
+}
+
+fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            collect(&path, files);
+        } else if path
+            .extension()
+            .is_some_and(|extension| ["rs", "py"].iter().any(|known| extension == *known))
+        {
+            files.push(path);
+        }
+    }
+}
+
+pub fn is_in_identifier(c: char) -> bool {
+    c.is_alphanumeric() || c == '_'
+}
+
+/// The length of the comment, literal, identifier or other character with which Rust code begins.
+pub fn token_length(code: &str) -> usize {
+    let through = |from: usize, end: &str| {
+        code[from..]
+            .find(end)
+            .map_or(code.len(), |at| from + at + end.len())
+    };
+    let word = code.find(|c| !is_in_identifier(c)).unwrap_or(code.len());
+    let hashes = code[word..]
+        .bytes()
+        .take_while(|byte| *byte == b'#')
+        .count();
+    if matches!(&code[..word], "r" | "br") && code[word + hashes..].starts_with('"') {
+        return through(word + hashes + 1, &format!("\"{}", "#".repeat(hashes)));
+    }
+    match code.as_bytes() {
+        [b'/', b'/', ..] => through(2, "\n"),
+        [b'\'', b'\\', ..] => through(3, "'"),
+        [b'\'', _, b'\'', ..] => 3,
+        bytes @ [b'"', ..] => {
+            let mut at = 1;
+            while bytes[at] != b'"' {
+                at += if bytes[at] == b'\\' { 2 } else { 1 };
+            }
+            at + 1
+        }
+        _ => word.max(code.chars().next().unwrap().len_utf8()),
+    }
+}
+
+pub fn check(rule: fn(&Source) -> Vec<String>) {
+    assert_none(&sources().iter().flat_map(rule).collect::<Vec<_>>());
+}
+
+pub fn assert_none(found: &[String]) {
+    assert!(
+        found.is_empty(),
+        "{} of them:\n{}",
+        found.len(),
+        found.join("\n")
+    );
+}
