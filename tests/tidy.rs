@@ -7,9 +7,12 @@
 mod tidy {
     mod citations;
     mod files;
+    mod imports;
     mod names;
     mod rooms;
     mod source;
+    mod style;
+    mod walls;
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::source::{Source, assert_none, check, is_in_identifier, sources, token_length};
+use super::source::{Source, Token, assert_none, check, is_in_identifier, sources};
 
 /// Words that no identifier may contain, singular or plural, and what to say instead.
 const RETIRED: &[(&str, &str)] = &[
@@ -103,12 +103,7 @@ fn snake_case(identifier: &str) -> String {
 /// Retired words in identifiers. Literals keep them where users, peers or disks see them.
 fn retired_words(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
-    let mut rest = source.text.as_str();
-    let mut line = 1;
-    while source.path.ends_with(".rs") && !rest.is_empty() {
-        let (token, after) = rest.split_at(token_length(rest));
-        rest = after;
-        line += token.matches('\n').count();
+    for Token { line, text: token } in source.tokens() {
         if !token.chars().all(is_in_identifier) || FOREIGN.contains(&token) {
             continue;
         }

@@ -5,7 +5,7 @@ use super::source::{Source, check, sources};
 /// The rooms of `src/` from the ground up: one imports only those before it, and itself.
 ///
 /// `metrics` and `config` lie low because they know of nobody; `commands` lies below `replica` and `replication` because a
-/// command is a pure function over rows, whoever stores or ships them. `sim` stands beside `server` and `runtime` and
+/// command is a pure function over rows, however they are stored or shipped. `sim` stands beside `server` and `runtime` and
 /// instead of them: it may know of neither, see [`FORBIDDEN`].
 const ROOMS: &[&str] = &[
     "base",

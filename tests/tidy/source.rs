@@ -46,6 +46,29 @@ impl Source {
             .map(|(at, line)| (at, without_comment(line)))
     }
 
+    /// The tokens of a Rust file, comments included. Other files have none.
+    pub fn tokens(&self) -> Vec<Token<'_>> {
+        let mut tokens = Vec::new();
+        let mut rest = self.text.as_str();
+        let mut line = 1;
+        while self.path.ends_with(".rs") && !rest.is_empty() {
+            let (text, after) = rest.split_at(token_length(rest));
+            if text != "\n" {
+                tokens.push(Token { line, text });
+            }
+            line += text.bytes().filter(|byte| *byte == b'\n').count();
+            rest = after.trim_start_matches([' ', '\t', '\r']);
+        }
+        tokens
+    }
+
+    /// The tokens of a Rust file without its comments.
+    pub fn code_tokens(&self) -> Vec<Token<'_>> {
+        let mut tokens = self.tokens();
+        tokens.retain(|token| !token.is_comment());
+        tokens
+    }
+
     pub fn report(&self, line: usize, what: &str) -> String {
         format!("{}:{line}: {what}", self.path)
     }
@@ -90,12 +113,40 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
+/// A comment, literal, identifier, `::` or other character.
+pub struct Token<'a> {
+    pub line: usize,
+    pub text: &'a str,
+}
+
+impl Token<'_> {
+    pub fn is_comment(&self) -> bool {
+        self.text.starts_with("//") || self.text.starts_with("/*")
+    }
+}
+
+/// The number of tokens through the bracket that closes the first one; 1 if that opens nothing.
+pub fn group_length(tokens: &[Token]) -> usize {
+    let mut depth = 0;
+    for (at, token) in tokens.iter().enumerate() {
+        match token.text {
+            "(" | "[" | "{" => depth += 1,
+            ")" | "]" | "}" => depth -= 1,
+            _ => {}
+        }
+        if depth <= 0 {
+            return at + 1;
+        }
+    }
+    tokens.len()
+}
+
 pub fn is_in_identifier(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
 /// The length of the comment, literal, identifier or other character with which Rust code begins.
-pub fn token_length(code: &str) -> usize {
+fn token_length(code: &str) -> usize {
     let through = |from: usize, end: &str| {
         code[from..]
             .find(end)
@@ -110,6 +161,8 @@ pub fn token_length(code: &str) -> usize {
         return through(word + hashes + 1, &format!("\"{}", "#".repeat(hashes)));
     }
     match code.as_bytes() {
+        [b':', b':', ..] => 2,
+        [b'/', b'*', ..] => through(2, "*/"),
         [b'/', b'/', ..] => through(2, "\n"),
         [b'\'', b'\\', ..] => through(3, "'"),
         [b'\'', _, b'\'', ..] => 3,

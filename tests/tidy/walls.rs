@@ -1,0 +1,172 @@
+//! Walls inside the large rooms: `commands/core` stands alone, and imports form no circles.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::imports::{Import, imports_in};
+use super::source::{Source, assert_none, sources};
+
+/// Rooms, each with files that must not import each other in a circle. A file includes the folder
+/// of its name, so `write/mod` is that one file.
+const NO_CIRCLE: &[(&str, &[&str])] = &[
+    (
+        "replica",
+        &["region", "cache/row_cache", "cache/ranks", "sync/in_flight"],
+    ),
+    (
+        "replication",
+        &[
+            "write/mod",
+            "route",
+            "write/idempotency",
+            "pubsub/events",
+            "scripts/transaction",
+        ],
+    ),
+];
+
+/// Whether a source is the file `part` of a room, or lies in the folder of that name.
+fn is_in(source: &Source, room: &str, part: &str) -> bool {
+    source
+        .path
+        .strip_prefix(&format!("src/{room}/{part}"))
+        .is_some_and(|rest| rest == ".rs" || rest.starts_with('/'))
+}
+
+/// Imports by `commands/core` of anything else in `commands`.
+fn imports_of_core(sources: &[Source]) -> Vec<String> {
+    let in_core = |source: &Source| is_in(source, "commands", "core");
+    if !sources.iter().any(in_core) {
+        return vec!["src/commands/core does not exist".to_owned()];
+    }
+    imports_in("commands", sources)
+        .iter()
+        .filter(|import| in_core(import.from) && !in_core(import.to))
+        .map(Import::report)
+        .collect()
+}
+
+/// The files and folders directly in a room, without its `mod.rs`.
+fn children<'a>(room: &str, sources: &'a [Source]) -> Vec<&'a str> {
+    let names: BTreeSet<&str> = sources
+        .iter()
+        .filter(|source| source.room() == Some(room))
+        .filter_map(|source| source.path.trim_end_matches(".rs").split('/').nth(2))
+        .filter(|name| *name != "mod")
+        .collect();
+    names.into_iter().collect()
+}
+
+/// Circles of imports among these parts of a room, and parts that do not exist.
+fn circles(room: &str, parts: &[&str], sources: &[Source]) -> Vec<String> {
+    let part_of = |source: &Source| parts.iter().position(|part| is_in(source, room, part));
+    let mut edges = BTreeMap::new();
+    for import in imports_in(room, sources) {
+        if let Some(from) = part_of(import.from)
+            && let Some(to) = part_of(import.to)
+            && from != to
+        {
+            edges.entry((from, to)).or_insert_with(|| import.report());
+        }
+    }
+    let mut found = Vec::new();
+    for (at, part) in parts.iter().enumerate() {
+        if !sources.iter().any(|source| is_in(source, room, part)) {
+            found.push(format!("src/{room}/{part}.rs does not exist"));
+        }
+        found.extend(shortest_circle(at, &edges));
+    }
+    found
+}
+
+/// The shortest circle through `start`. It passes later parts only, so each is reported once.
+fn shortest_circle(start: usize, edges: &BTreeMap<(usize, usize), String>) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    let mut queue = VecDeque::from([(start, "a circle:".to_owned())]);
+    while let Some((from, way)) = queue.pop_front() {
+        for (&(_, to), import) in edges.range((from, start)..(from + 1, 0)) {
+            let way = format!("{way}\n    {import}");
+            if to == start {
+                return Some(way);
+            }
+            if seen.insert(to) {
+                queue.push_back((to, way));
+            }
+        }
+    }
+    None
+}
+
+#[test]
+fn the_core_of_commands_imports_nothing_else_of_commands() {
+    assert_none(&imports_of_core(&sources()));
+}
+
+#[test]
+fn imports_form_no_circles() {
+    let sources = sources();
+    let mut found = circles("commands", &children("commands", &sources), &sources);
+    for (room, parts) in NO_CIRCLE {
+        found.extend(circles(room, parts, &sources));
+    }
+    assert_none(&found);
+}
+
+#[test]
+fn planted_imports_of_core_are_found() {
+    for (text, violations) in [
+        ("use crate::commands::hash::TABLE;", 1),
+        ("use super::super::hash;", 1),
+        ("fn f() { crate::commands::lookup() }", 1),
+        ("use crate::commands::Call;", 0),
+        ("use super::call::Call;\nuse crate::model::View;", 0),
+        ("pub(in crate::commands) fn f() {}", 0),
+    ] {
+        let sources = [
+            Source::new("src/commands/mod.rs", "pub use self::core::call::Call;"),
+            Source::new("src/commands/hash/mod.rs", "use super::core::spec;"),
+            Source::new("src/commands/core/call.rs", ""),
+            Source::new("src/commands/core/spec.rs", text),
+        ];
+        assert_eq!(imports_of_core(&sources).len(), violations, "{text}");
+    }
+    assert_eq!(imports_of_core(&[]).len(), 1);
+}
+
+#[test]
+fn planted_circles_among_children_are_found() {
+    for (file, text, violations) in [
+        ("c/inner", "use crate::commands::b::B;", 1),
+        ("c/inner", "use crate::commands::a::A;", 1),
+        ("c/inner", "use super::C;", 0),
+        ("c/tests", "use crate::commands::a::A;", 0),
+        ("c/laws", "use crate::commands::a::A;", 0),
+        ("cd", "use super::{a, b, c};", 0),
+    ] {
+        let sources = [
+            Source::new("src/commands/a.rs", "use super::b::B;"),
+            Source::new("src/commands/b.rs", "use super::c::C;"),
+            Source::new("src/commands/c/mod.rs", "#[cfg(test)]\nmod laws;"),
+            Source::new(&format!("src/commands/{file}.rs"), text),
+        ];
+        let found = circles("commands", &children("commands", &sources), &sources);
+        assert_eq!(found.len(), violations, "{file}: {text}");
+    }
+}
+
+#[test]
+fn planted_circles_among_named_files_are_found() {
+    for (text, other, violations) in [
+        ("use ids::Id;", "write/ids", 1),
+        ("use super::route::Way;", "route", 0),
+        ("mod ids;", "write/ids", 0),
+        ("", "missing", 1),
+    ] {
+        let sources = [
+            Source::new("src/node/write/mod.rs", text),
+            Source::new("src/node/write/ids.rs", "use super::Write;"),
+            Source::new("src/node/route.rs", "use super::write::ids::Id;"),
+        ];
+        let found = circles("node", &["write/mod", other], &sources);
+        assert_eq!(found.len(), violations, "{other}: {text}");
+    }
+}
