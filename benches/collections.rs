@@ -138,7 +138,7 @@ fn many(
     request(&words)
 }
 
-/// A node that ends with this value.
+/// A node that is stopped on drop.
 struct Node {
     process: Child,
     port: u16,

@@ -92,7 +92,7 @@ fn fifty_tasks_submit_and_wait(bencher: Bencher, policy: SyncPolicy) {
     group_commit(bencher, million(), policy);
 }
 
-/// The same without a disk: what queue, tickets and wake-ups cost.
+/// Group commit without a disk: what queue, tickets and wake-ups cost.
 #[divan::bench(sample_count = 10)]
 fn fifty_tasks_submit_and_wait_in_memory(bencher: Bencher) {
     group_commit(bencher, Arc::new(MemoryStore::new()), SyncPolicy::Always);

@@ -5,12 +5,14 @@
 //!
 //! # A request
 //!
-//! A client's bytes arrive in [`server`]: a connection decodes them with [`resp`], finds the command in the tables of
-//! [`commands`], and hands what concerns keys to the coordinator in [`replication`]. That asks [`ring`] which partition the
-//! key lies in and [`cluster`]'s view who coordinates it. Elsewhere: the command is forwarded over [`peer`] messages, as it
-//! came. Here: [`replica`] locks the key's region and opens a draft from [`model`]; the command, a pure function, reads
-//! and changes it; what changed passes the apply path (rows, clock, Merkle tree, counts) on its way to the committer in
-//! [`storage`], and is told to the other owners. The reply leaves when W of them have it.
+//! A client's bytes arrive in [`server`]: a connection decodes them with [`resp`], finds the
+//! command in the tables of [`commands`], and hands what concerns keys to the coordinator in
+//! [`replication`]. That asks [`ring`] which partition the key lies in and [`cluster`]'s view which
+//! node coordinates it. Elsewhere: the command is forwarded over [`peer`] messages, as it came.
+//! Here: [`replica`] locks the key's region and opens a draft from [`model`]; the command, a pure
+//! function, reads and changes it; what changed passes the apply path (rows, clock, Merkle tree,
+//! counts) on its way to the committer in [`storage`], and is sent to the other owners. The reply
+//! leaves when W of them have it.
 //!
 //! # What makes it right
 //!

@@ -4,9 +4,10 @@
 //! Redis' four levels are tracing's: debug is TRACE (what happens for each request), verbose is DEBUG, notice is INFO,
 //! warning is WARN and ERROR. Libraries are heard from WARN on only.
 //!
-//! What the levels are for. ERROR: this node does not do its work, and will not by itself. WARN: worth waking somebody, since
-//! data or clients are worse off until something is done. INFO: what one wants to read afterwards. Below: what helps to
-//! find a mistake; only there may keys be named, and values nowhere.
+//! What the levels are for. ERROR: this node does not do its work, and will not by itself. WARN:
+//! worth waking an operator, since data or clients are worse off until something is done. INFO:
+//! what one wants to read afterwards. Below: what helps to find a mistake; only there may keys be
+//! named, and values nowhere.
 //!
 //! Absent: rotation. The file is opened for each line, so that a line goes where the name points after logrotate moved
 //! the old file away; lines are few.

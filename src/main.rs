@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Import(import, entrance)) => ended(import.run(entrance)),
         Ok(Invocation::Show(view, entrance)) => cli::show(view, &entrance),
         Ok(Invocation::Explain(text)) => {
-            // Whoever reads no further has seen enough.
+            // A reader that closes the pipe early is not an error.
             let _ = stdout().write_all(text.as_bytes());
             ExitCode::SUCCESS
         }
@@ -64,7 +64,7 @@ fn serve(settings: Settings, said: &str) -> ExitCode {
         Err(error) => return ended(Err(error)),
     }
     let result = runtime::run(settings);
-    // Who looks for the reason looks there.
+    // The operator will look for the reason in the log file.
     if let (Err(error), Some(_)) = (&result, &config.log_file) {
         tracing::error!("{error}");
     }
@@ -107,7 +107,7 @@ fn ended<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Whoever listened to a node in the background may be gone.
+            // For a node in the background, the reader of standard error may be gone.
             let _ = writeln!(stderr(), "{error}");
             ExitCode::FAILURE
         }

@@ -96,7 +96,7 @@ impl Nodes {
         self.change_layout(|| redis::cmd(order).arg(JOINED).exec(&mut connection).unwrap());
     }
 
-    /// Does something that changes who owns what, and waits until it is so.
+    /// Runs `change`, and waits until the new layout is in force.
     fn change_layout(&self, change: impl FnOnce()) {
         let before = self.layout().0;
         change();
@@ -177,7 +177,7 @@ impl Nodes {
             lines.any(|line| line.contains(ready)),
             "the nodes ended before they were ready"
         );
-        // Somebody has to read on, or they block.
+        // The output must be drained, or the nodes block.
         std::thread::spawn(move || lines.for_each(drop));
         let modes = if count > 1 {
             (modes..modes + count).collect()
@@ -498,7 +498,8 @@ const KEYS: usize = 99;
 /// How long clients write before and after a node's end.
 const BEFORE: Duration = Duration::from_millis(700);
 const AFTER: Duration = Duration::from_secs(4);
-/// Between two writes. Who writes without a pause runs into a dead node many times before anybody can tell it.
+/// The pause between two writes. A client that writes without a pause runs into a dead node many
+/// times before another node can tell it.
 const PACE: Duration = Duration::from_millis(25);
 /// The library does not ask for the slots when a node refuses its connections, but only when another node tells it to: until
 /// then each write for the dead one fails. That so many come in a row, of which every third is for it, is no accident.

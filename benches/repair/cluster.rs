@@ -22,7 +22,7 @@ const LOOK: Duration = Duration::from_millis(500);
 /// What starting, joining and catching up may take.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Three nodes, all owners of everything. They end with this value.
+/// Three nodes, all owners of everything. They are stopped on drop.
 pub struct Cluster {
     home: tempfile::TempDir,
     /// Of each node: for clients, for peers, for /metrics.

@@ -79,7 +79,7 @@ async fn until_whole(cluster: &Cluster) {
     until(async || says(&info(cluster.ports[2][0]).await, "sync_never", "0")).await;
 }
 
-/// Writes how far a repair has come, now and then, for whoever waits.
+/// Prints the progress of a repair every five seconds.
 fn watch(port: u16, rows: u64) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         loop {

@@ -136,7 +136,7 @@ async fn idle_bytes(cluster: &Cluster) -> f64 {
     (sent() - before) / began.elapsed().as_secs_f64()
 }
 
-/// Bytes that move between nodes when somebody asks where one of these keys is.
+/// Bytes that move between nodes when a client asks where one of these keys is.
 async fn bytes_of_a_look(cluster: &Cluster, keys: &[u64]) -> f64 {
     let before = Counted::of(cluster, &[0, 1, 2]).sent;
     let (_, looks) = until_equal(cluster, keys).await;

@@ -30,7 +30,7 @@ pub struct Load {
 #[derive(Default)]
 pub struct Seen {
     micros: Vec<u64>,
-    /// The same by the second in which they were due.
+    /// The latencies, by the second in which their requests were due.
     seconds: BTreeMap<u64, Vec<u64>>,
     pub errors: u64,
 }
@@ -131,12 +131,12 @@ impl Seen {
         self.micros.len()
     }
 
-    /// What this part of the requests did not exceed, in milliseconds.
+    /// A quantile of the latencies, in milliseconds.
     pub fn part(&self, part: f64) -> f64 {
         of_sorted(&self.micros, part)
     }
 
-    /// The 99th percentile of a second, in milliseconds: the middle one of all seconds.
+    /// The median over all seconds of each second's 99th percentile, in milliseconds.
     pub fn middle_second(&self) -> f64 {
         middle(self.seconds.values().map(|micros| of_sorted(micros, 0.99)))
     }
@@ -157,7 +157,7 @@ fn of_sorted(micros: &[u64], part: f64) -> f64 {
     micros.get(at).map_or(f64::NAN, |us| *us as f64 / 1e3)
 }
 
-/// The middle one of some figures.
+/// The median.
 pub fn middle(figures: impl Iterator<Item = f64>) -> f64 {
     let mut all: Vec<f64> = figures.collect();
     all.sort_unstable_by(f64::total_cmp);

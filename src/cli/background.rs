@@ -1,8 +1,8 @@
 //! `daemonize yes`: the node runs in the background, and the command that starts it ends when it takes connections, so that
 //! the next line of a script finds it.
 //!
-//! Redis makes a copy of its process for that. Here the program is started once more with the same words, by a process that
-//! waits for a word of it on the other end of its standard error.
+//! Redis forks for that. Here the program starts itself again with the same arguments, and the
+//! parent waits for a message on the child's standard error.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, Write};

@@ -45,7 +45,7 @@ pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Box<dyn Duplex
     Ok(Box::new(StreamOwned::new(session, socket)))
 }
 
-/// Says what to try where a node has closed a connection at its first words.
+/// Adds advice to the error for a connection that the node closed at the first request.
 pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
     let advice = match entrance.tls {
         Some(_) => "it hangs up; is this its tls-port, and does it want --cert FILE --key FILE?",
@@ -87,7 +87,7 @@ impl NodeClient {
         Ok(client)
     }
 
-    /// The reply to a command; one that is an error is one here.
+    /// Sends a command and returns its reply. An error reply becomes an `Err`.
     pub fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
         let mut request = format!("*{}\r\n", words.len());
         words

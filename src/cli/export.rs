@@ -27,14 +27,14 @@ FILE is - for the standard output. The file gets the oldest version of RDB that 
   9 (Redis 5 to 6.2), 10 (Redis 7.0), 11 (Redis 7.2, Valkey 7 and 8), 12 (Redis 7.4 to 8.6), 14 (Redis 8.8),
   80 (Valkey 9.0), 80.1 (Valkey 9.1)";
 
-/// What was asked for.
+/// The options of `redynamo export`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportOptions {
     path: PathBuf,
     version: Option<RdbVersion>,
 }
 
-/// Why there is no file.
+/// Why an export failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportFileError {
     /// The node at this address is not there, or refuses.
@@ -60,7 +60,7 @@ pub(super) fn subcommand() -> Command {
 }
 
 impl ExportOptions {
-    /// Takes its own words out; what is left are settings.
+    /// Takes the export's options out of `words`, leaving the settings.
     pub(super) fn take(words: &mut Vec<String>) -> Result<ExportOptions, Refusal> {
         let parse = |word: String| {
             let unknown = || {

@@ -111,7 +111,7 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     Err(shown("--help"))
 }
 
-/// What is said of a word that nobody knows.
+/// The error message for an unknown word.
 pub(super) fn unknown(word: &str) -> String {
     let command = command();
     let subcommands = command.get_subcommands().map(clap::Command::get_name);

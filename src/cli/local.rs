@@ -35,7 +35,7 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 /// How long one such question may take.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Settings that every node must have for itself: whoever gives one to all of them is told so.
+/// Settings that each node needs its own value of, so one value for all nodes is refused.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Environment variables that must not reach the nodes: the plan has read them.
 const PLANNED: [&str; 6] = [
@@ -72,8 +72,8 @@ struct Node {
 }
 
 impl Plan {
-    /// A plan of `count` nodes. Directives and environment are those of the first node, as far as a node has something
-    /// for itself; ports of the next ones follow.
+    /// Plans `count` nodes. Per-node settings in directives and environment apply to the first
+    /// node; the others get the ports that follow.
     pub fn new(
         count: u16,
         directives: Vec<String>,

@@ -48,7 +48,7 @@ const REDIS_CLI_FLAGS: [(&str, &str); 7] = [
 /// How long `redynamo wait` waits if nothing else is said.
 const WAIT: Duration = Duration::from_secs(60);
 
-/// What is to be done.
+/// The action that a command line asks for.
 #[derive(Debug)]
 pub enum Invocation {
     /// Run a node.
@@ -78,7 +78,7 @@ pub enum Invocation {
 pub enum SurveyView {
     /// On one screen.
     Status,
-    /// The same for programs.
+    /// The status as JSON, for programs.
     Json,
     /// Live.
     Top,
@@ -86,7 +86,7 @@ pub enum SurveyView {
     Doctor,
 }
 
-/// Why nothing is to be done, or nothing more than to show a text.
+/// Why a command line leads to no action: an error, or a request for help or the version.
 #[derive(Debug)]
 pub enum Refusal {
     /// The settings cannot be used.
@@ -98,7 +98,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Shows it and gives the exit code: 0 for help and version, else 1 for settings and 2 for usage.
+    /// Prints the refusal and gives the exit code: 0 for help and version, else 1 for settings and
+    /// 2 for usage.
     pub fn report(&self) -> ExitCode {
         match self {
             Refusal::Usage(error) => {
@@ -375,7 +376,7 @@ pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
         .build();
     let shown = runtime.and_then(|runtime| {
         let shown = runtime.block_on(look(view, entrance));
-        // Whoever has seen enough does not wait for a node that hangs.
+        // The output is complete, so a node that hangs must not delay the exit.
         runtime.shutdown_background();
         shown
     });
@@ -406,7 +407,7 @@ async fn look(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<
         SurveyView::Json => format!("{:#}\n", status::to_json(&survey)),
         _ => status::text(&survey),
     };
-    // Whoever reads no further has seen enough.
+    // A reader that closes the pipe early is not an error.
     let _ = std::io::stdout().write_all(text.as_bytes());
     Ok(findings
         .iter()

@@ -1,6 +1,6 @@
-//! Subcommands that have a cluster changed, or one thing of it shown: `redynamo leave node-4`, `redynamo layout plan`,
-//! `redynamo where KEY`. They say to a node what `DYNAMO` commands say, which do as well; what is added is for people: what a
-//! change would move is shown before it is begun, and how it gets on until it is over.
+//! Subcommands that change a cluster or show one aspect of it: `redynamo leave node-4`,
+//! `redynamo layout plan`, `redynamo where KEY`. They send `DYNAMO` commands, and add a preview of
+//! what a change would move and its progress until it is over.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
@@ -24,7 +24,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Characters of the bar that shows it.
 const BAR: usize = 30;
 
-/// Subcommands that change who owns what, with what they are about.
+/// Subcommands that change the layout: name, arguments and help.
 const CHANGES: &[(&str, &str, &str)] = &[
     (
         "join",
@@ -95,7 +95,7 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Whether a subcommand is one of these.
+/// Whether `name` is a subcommand of this module.
 pub(super) fn is_one(name: &str) -> bool {
     CHANGES
         .iter()
@@ -103,7 +103,7 @@ pub(super) fn is_one(name: &str) -> bool {
         .any(|(one, ..)| *one == name)
 }
 
-/// All of these subcommands.
+/// The subcommands of this module, for clap.
 pub(super) fn subcommands() -> impl Iterator<Item = Command> {
     let changes = CHANGES.iter().map(|about| (about, "[--yes] [--json]"));
     let questions = QUESTIONS.iter().map(|about| (about, "[--json]"));
@@ -113,7 +113,7 @@ pub(super) fn subcommands() -> impl Iterator<Item = Command> {
     })
 }
 
-/// What is to be done.
+/// A parsed subcommand of this module.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Order {
     /// The subcommand and its words.
@@ -142,7 +142,8 @@ impl Order {
         order
     }
 
-    /// Does it. The exit code is 1 if it was refused, by the cluster or by whoever was asked.
+    /// Carries out the order. The exit code is 1 if the cluster refuses or the user does not
+    /// confirm.
     pub fn run(&self, entrance: &Entrance) -> ExitCode {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
@@ -258,7 +259,8 @@ impl Order {
             eprintln!("Another change is on its way; this one comes next");
             self.follow(client).await?;
             if change.first() == Some(&"DYNAMO.REPLACE") {
-                // Whoever is replaced is no member any more: only its place is still to be given away.
+                // A replaced node is no longer a member: only its partitions remain to be given
+                // away.
                 words = &["DYNAMO.LAYOUT", "COMMIT"];
             }
         }
@@ -283,7 +285,7 @@ impl Order {
         } else {
             readable(reply)
         };
-        // Whoever reads no further has seen enough.
+        // A reader that closes the pipe early is not an error.
         let _ = io::stdout().write_all(shown.as_bytes());
     }
 
@@ -294,7 +296,7 @@ impl Order {
             let transfers = client.ask(&["DYNAMO.TRANSFERS"])?;
             let now = progress(&transfers);
             if self.json {
-                // Whoever reads that waits for the end.
+                // JSON output has no progress lines.
             } else if live {
                 eprint!("\r\x1b[K{}", now.as_deref().unwrap_or_default());
             } else if let Some(now) = now.as_ref().filter(|now| **now != last) {
@@ -313,7 +315,7 @@ fn ask(client: &mut NodeClient, words: &[&str]) -> io::Result<Reply> {
     client.ask(&[&[name.as_str()][..], &words[1..]].concat())
 }
 
-/// Asks whoever sits there.
+/// Asks the user at the terminal for confirmation.
 fn agrees() -> io::Result<bool> {
     if !io::stdin().is_terminal() {
         return Err(io::Error::other("nobody is there to be asked: say --yes"));

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Settings that `doctor` compares.
 const SETTINGS: &str = "*";
 
-/// Where to begin to ask, and how.
+/// The node that the command line connects to, and how.
 #[derive(Debug, Clone, Default)]
 pub struct Entrance {
     /// `host:port` of a node.
@@ -65,7 +65,7 @@ impl Entrance {
 }
 
 impl Survey {
-    /// Asks the first node who is there, and then everybody.
+    /// Asks the first node for the members, and then surveys each of them.
     ///
     /// # Errors
     /// The first node does not answer.

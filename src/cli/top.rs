@@ -38,7 +38,7 @@ const RATES: [(&str, &str); 9] = [
     ("outcome unknown", "unknown_outcomes"),
 ];
 
-/// What is on the screen: two looks at a cluster, the later one first, or why there is none.
+/// The state of the screen: the last two surveys, the later one first, or why there is none.
 #[derive(Debug, Default)]
 struct Screen {
     now: Option<Survey>,
@@ -46,7 +46,7 @@ struct Screen {
     trouble: Option<String>,
 }
 
-/// Shows the cluster until somebody presses q, whether or not it answers.
+/// Shows the cluster until the user presses q, whether or not it answers.
 pub async fn run(entrance: &Entrance) -> io::Result<()> {
     let keys = termion::async_stdin().keys();
     let output = stdout().into_raw_mode()?.into_alternate_screen()?;

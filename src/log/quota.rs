@@ -1,5 +1,5 @@
-//! How much one place in the source may say. What goes wrong a thousand times a second is worth some lines, not a full
-//! disk; how many were left out is counted, and said now and then.
+//! A rate limit for each logging call site. An error that occurs a thousand times a second is worth
+//! some lines, not a full disk. Dropped lines are counted, and the count is logged now and then.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,15 +16,15 @@ use crate::metrics;
 const MOST: u32 = 50;
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// See the module. It stands before the output and is no filter: of those the subscriber remembers that an event was
-/// refused, and refuses the next one with it.
+/// The rate limiter. It stands before the output instead of being a filter, because the subscriber
+/// remembers that a filter refused an event and refuses the next one with it.
 #[derive(Debug)]
 pub struct Quota<W> {
     output: W,
     places: Mutex<HashMap<Identifier, Said>>,
 }
 
-/// What a place has said lately.
+/// How much a call site has logged lately.
 #[derive(Debug)]
 struct Said {
     since: Instant,
@@ -50,7 +50,7 @@ impl Said {
 }
 
 impl<W> Quota<W> {
-    /// One for what is written to `output`.
+    /// A rate limiter for the lines written to `output`.
     pub fn new(output: W) -> Quota<W> {
         Quota {
             output,
@@ -60,7 +60,7 @@ impl<W> Quota<W> {
 
     fn allows(&self, place: &Metadata<'_>) -> bool {
         let now = Instant::now();
-        // Whoever asks for more than notices asks for every line, and gets it.
+        // Levels more verbose than notice are not rate-limited.
         *place.level() > Level::INFO
             || self
                 .places

@@ -49,7 +49,7 @@ pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
 /// Compiles a script.
 ///
 /// # Errors
-/// What is wrong with it, as Redis says it.
+/// The compile error, in Redis' words.
 pub fn check(program: &Program) -> Result<(), String> {
     let mut failed = Ok(());
     with_engine(|engine| {
@@ -158,7 +158,7 @@ struct Compiled {
     size: usize,
 }
 
-/// What a text has become.
+/// A compiled script or a loaded library.
 #[derive(Clone)]
 enum Made {
     /// A script.

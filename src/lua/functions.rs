@@ -88,7 +88,7 @@ pub fn read_library(text: &Bytes) -> Result<(Bytes, Program), String> {
     ))
 }
 
-/// Whether a library or a function may be called so.
+/// Whether `name` is valid for a library or a function.
 pub fn is_name(name: &[u8]) -> bool {
     !name.is_empty()
         && name

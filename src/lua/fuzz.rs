@@ -1,6 +1,6 @@
-//! What scripts are fed with, made up: texts for the decoders that they have, and values for every function that they can
-//! reach. Nothing of it may panic, hang, take unbounded memory, or be felt by the next script; and what was decoded must
-//! come back from what it is encoded to.
+//! Fuzzing of scripts: texts for the decoders that they have, and values for every function that
+//! they can reach. Nothing of it may panic, hang, take unbounded memory, or be felt by the next
+//! script; and what was decoded must come back from what it is encoded to.
 //!
 //! `REDYNAMO_FUZZ=10000000 cargo test --release --lib lua::fuzz` makes up so many of each.
 
@@ -202,7 +202,7 @@ fn feed(script: &'static str, make: fn(&mut Rng) -> Reply) {
     let program = Program::new(Bytes::from_static(script.as_bytes())).unwrap();
     let functions = [Bytes::from_static(FUNCTIONS.as_bytes())];
     for batch in 0..count.div_ceil(BATCH) {
-        // For whoever ends it early.
+        // Shows progress, in case a long run is interrupted.
         if batch > 0 && batch % 1_000 == 0 {
             eprintln!("{} so far", batch * BATCH);
         }

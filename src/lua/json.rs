@@ -1,4 +1,4 @@
-//! `cjson`, as far as its answers go: what it makes of a value, and what of a text.
+//! `cjson`: encodes and decodes JSON with the results of Redis' library.
 //!
 //! The order of an object's members is that of Lua's table, so it is that of Redis as well. Numbers are written with 14
 //! digits, and read as C does: also `0x10`, `inf` and `nan`, unless a script forbids it.
@@ -26,7 +26,7 @@ struct Settings {
     decode_invalid: bool,
 }
 
-/// What to write for a number that is none.
+/// How NaN and infinities are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Invalid {
     Refuse,
@@ -49,7 +49,7 @@ const DEFAULT: Settings = Settings {
 /// Deepest nesting, whatever a script sets: each level takes room on the stack of the thread.
 const MAX_DEPTH: i64 = 200;
 
-/// What one script sets is not for the next.
+/// The library's settings, which are reset between scripts.
 #[derive(Clone, Default)]
 pub(super) struct Json(Rc<Cell<Option<Settings>>>);
 
@@ -243,7 +243,7 @@ fn integer(
     }
 }
 
-/// Writes a value down.
+/// Encodes a value as JSON.
 struct Writer {
     settings: Settings,
     out: Vec<u8>,
@@ -386,7 +386,7 @@ fn cannot(value: &Value, why: &str) -> Failure {
     .into()
 }
 
-/// A word of the text.
+/// A token of JSON text.
 enum Token {
     Object,
     ObjectEnd,

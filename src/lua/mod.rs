@@ -32,7 +32,7 @@ pub const REDIS_VERSION: (&str, u32) = ("7.2.4", 0x0007_0204);
 /// Longest text that a library makes: as long as a string may be.
 const MAX_TEXT: usize = 512 * 1024 * 1024;
 
-/// Whoever runs a script: what its commands do.
+/// Runs the commands that a script calls.
 pub trait ScriptHost {
     /// Runs a command.
     fn call(&mut self, args: Arguments) -> Called;
@@ -49,7 +49,7 @@ pub enum Called {
     Ended,
 }
 
-/// Whoever looks after scripts that run.
+/// Decides when a running script must be stopped.
 pub trait Overseer: Send + Sync {
     /// Asked every millisecond or so while a script runs: why it must end, if it must.
     fn must_end(&self) -> Option<&'static str>;
@@ -65,7 +65,7 @@ pub struct ScriptInput<'a> {
     pub keys: &'a [bytes::Bytes],
     /// What it finds in ARGV.
     pub args: &'a [bytes::Bytes],
-    /// Who looks after it.
+    /// Decides when the script must be stopped.
     pub overseer: Arc<dyn Overseer>,
 }
 
@@ -95,7 +95,7 @@ impl From<mlua::Error> for Failure {
     }
 }
 
-/// An error on its way through Lua, until somebody catches it.
+/// An error on its way through Lua, until it is caught.
 #[derive(Debug, thiserror::Error)]
 enum Raised {
     /// A string, with the place where it happened.

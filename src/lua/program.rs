@@ -68,7 +68,7 @@ impl Program {
         })
     }
 
-    /// With a text of its own, to be kept: what a client sent is a piece of the buffer that it came in.
+    /// Copies the text, so that keeping the program does not keep the client's buffer alive.
     pub fn owned(self) -> Program {
         Program {
             text: Bytes::copy_from_slice(&self.text),

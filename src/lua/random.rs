@@ -15,7 +15,7 @@ impl Default for Random {
 }
 
 impl Random {
-    /// Begins anew.
+    /// Restarts the sequence from `seed`.
     pub(super) fn seed(&self, seed: i32) {
         self.0.set(u64::from(seed as u32) << 16 | 0x330E);
     }

@@ -26,7 +26,7 @@ impl ScriptHost for Echo {
     }
 }
 
-/// Lets a script go on for so many looks.
+/// Stops a script after this many checks.
 struct After(AtomicU32);
 
 impl Overseer for After {

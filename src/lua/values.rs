@@ -82,7 +82,7 @@ pub(super) fn error(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
     single(lua, "err", Value::String(text))
 }
 
-/// More bytes than a reply takes as a value, if that is easily told.
+/// An upper bound on the bytes that a reply takes as a Lua value; `usize::MAX` if none is cheap.
 pub(super) fn most_taken(reply: &Reply) -> usize {
     const VALUE: usize = 128;
     match reply {
@@ -96,7 +96,7 @@ pub(super) fn most_taken(reply: &Reply) -> usize {
     }
 }
 
-/// A command's reply as a script sees it that speaks `protocol`.
+/// Converts a command's reply to the value that a script using `protocol` sees.
 pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::Result<Value> {
     let rich = protocol == Protocol::Resp3;
     let string = |text: &[u8]| lua.create_string(text).map(Value::String);
@@ -191,7 +191,7 @@ fn put(table: &Table, key: Value, value: Value) -> mlua::Result<()> {
     }
 }
 
-/// What a script answers as a reply. `protocol` is what it speaks with commands.
+/// Converts a script's result to a reply. `protocol` is the one that the script uses for commands.
 pub(super) fn to_reply(value: &Value, protocol: Protocol) -> mlua::Result<Reply> {
     to_reply_at(value, protocol, 0, &mut 0)
 }

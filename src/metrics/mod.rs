@@ -1,9 +1,10 @@
 //! Every metric, declared once: name, kind, labels, help. A name says its unit, as Prometheus asks for: `_seconds` and
 //! `_bytes` are the only ones, `_total` marks counters, `_info` what is always 1.
 //!
-//! What is counted on the way of a request is a plain atomic here ([`COUNTS`], [`SPLITS`], [`TIMES`]); everything else
-//! ([`FAMILIES`]) is looked up when somebody asks. Both come together on a [`MetricsPage`], made anew for each scrape, so that a request never pays for a
-//! registry and no series outlives what it describes.
+//! What is counted on the way of a request is a plain atomic here ([`COUNTS`], [`SPLITS`],
+//! [`TIMES`]); everything else ([`FAMILIES`]) is looked up at scrape time. Both come together on a
+//! [`MetricsPage`], made anew for each scrape, so that a request never pays for a registry and no
+//! series outlives what it describes.
 //!
 //! Deliberately absent: labels whose values clients or their number choose (keys, clients, addresses).
 
@@ -25,7 +26,7 @@ pub const COUNTS_ANYTHING: bool = !cfg!(feature = "unmeasured");
 pub enum MetricKind {
     /// It only grows, until it is reset.
     Counter,
-    /// The same, with fractions.
+    /// A counter with fractional values.
     Fractions,
     /// It goes up and down.
     Gauge,
@@ -66,7 +67,7 @@ impl Count {
         }
     }
 
-    /// Its declaration.
+    /// The metric's declaration.
     pub fn metric(&self) -> &Metric {
         &self.metric
     }
@@ -129,7 +130,7 @@ impl Split {
         }
     }
 
-    /// Its declaration.
+    /// The metric's declaration.
     pub fn metric(&self) -> &Metric {
         &self.metric
     }
@@ -176,12 +177,12 @@ pub enum Cause {
     Gap,
 }
 
-/// Rows were made whole that were behind.
+/// Counts rows that were behind and have been repaired.
 pub fn repaired(cause: Cause, rows: u64) {
     REPAIRED_ROWS.add(cause as usize, rows);
 }
 
-/// Who had a write when it was answered.
+/// The role of a node that had a write when the client was answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acknowledged {
     /// Its coordinator.
@@ -190,11 +191,11 @@ pub enum Acknowledged {
     Owner,
     /// A stand-in, in an owner's place.
     StandIn,
-    /// Somebody who does not count in quorums.
+    /// A node that does not count in quorums.
     NonVoting,
 }
 
-/// Somebody had a write when it was answered.
+/// Counts a node that had a write when the client was answered.
 pub fn acknowledged(by: Acknowledged) {
     ACKNOWLEDGEMENTS.add(by as usize, 1);
 }
@@ -204,12 +205,12 @@ pub fn siblings_made(kind: crate::base::kind::Kind) {
     SIBLINGS_MADE.add(kind as usize, 1);
 }
 
-/// A coordinator waited so long until so many replicas, itself included, had answered a read.
+/// Records how long a coordinator waited for `replicas` replicas, itself included, in a read.
 pub fn read_waited(replicas: usize, took: Duration) {
     QUORUM_DURATION.note(replicas.clamp(1, 4) - 1, took);
 }
 
-/// The same for a write.
+/// Records how long a coordinator waited for `replicas` replicas, itself included, in a write.
 pub fn write_waited(replicas: usize, took: Duration) {
     QUORUM_DURATION.note(replicas.clamp(1, 4) + 3, took);
 }
@@ -253,7 +254,7 @@ macro_rules! families {
         $(#[doc = $help] pub static $name: Metric =
             Metric { name: $text, kind: MetricKind::$kind, labels: &$labels, help: $help };)*
 
-        /// Everything that is looked up when somebody asks.
+        /// The metrics that are looked up at scrape time.
         pub static FAMILIES: &[&Metric] = &[$(&$name),*];
     };
 }

@@ -69,12 +69,12 @@ impl Times {
         }
     }
 
-    /// Its declaration.
+    /// The metric's declaration.
     pub fn metric(&self) -> &Metric {
         &self.metric
     }
 
-    /// Something of the series at this place took so long.
+    /// Records a duration in the series with this index.
     pub fn note(&self, series: usize, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if let Some(set) = self.sets.get(series).filter(|_| COUNTS_ANYTHING) {
@@ -122,7 +122,7 @@ impl Set {
 }
 
 impl Timings {
-    /// What counts by [`BUCKETS_US`], the last without a bound, and a sum of microseconds amount to.
+    /// Timings from counts by [`BUCKETS_US`], the last without a bound, and a sum of microseconds.
     pub fn of(counts: &[u64; BUCKETS_US.len() + 1], micros: u64) -> Timings {
         let mut so_far = 0;
         let mut sum_up = |count: &u64| {

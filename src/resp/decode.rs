@@ -39,7 +39,8 @@ pub struct Limits {
     pub max_arguments: usize,
     /// Longest line: an inline request, or the header of an array or bulk. In bytes.
     pub max_inline: usize,
-    /// Whether the client has proved who it is, or need not. Others get small limits, and errors that say why.
+    /// Whether the client has authenticated, or need not. Others get small limits, and errors that
+    /// say why.
     pub authenticated: bool,
 }
 
@@ -70,8 +71,8 @@ impl Limits {
     }
 }
 
-/// Why a client's bytes are no request. The caller answers [`ProtocolError::reply`] and closes the connection: what
-/// follows has no meaning.
+/// Why a client's bytes are not a valid request. The caller answers [`ProtocolError::reply`] and
+/// closes the connection: what follows has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     /// An array's count is no number, or too large.

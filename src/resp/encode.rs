@@ -64,7 +64,7 @@ fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut
     }
 }
 
-/// Appends what stands before `count` items of a reply, both of each pair counted.
+/// Appends the header of a reply of `count` items; a pair counts as two.
 pub(super) fn encode_head(shape: ReplyShape, count: u64, protocol: Protocol, out: &mut BytesMut) {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     match (shape, protocol) {
@@ -77,7 +77,7 @@ pub(super) fn encode_head(shape: ReplyShape, count: u64, protocol: Protocol, out
     }
 }
 
-/// Appends what stands before each two items.
+/// Appends the header of a pair, if shape and protocol have one.
 pub(super) fn encode_pair(shape: ReplyShape, protocol: Protocol, out: &mut BytesMut) {
     if matches!(
         (shape, protocol),

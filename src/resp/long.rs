@@ -1,9 +1,10 @@
 //! Replies that are longer than memory should hold: written while they are read.
 //!
-//! A [`Long`] knows how many elements it has, which stands first on the wire, and takes them from where they are kept when
-//! there is room to write them. Who needs all of it at once (a transaction, a script) asks for the [`whole`](Long::whole).
-//! Elements that lie elsewhere come in [parts](Long::elsewhere). Deliberately absent: what the elements are, which threads
-//! read them, and sockets.
+//! A [`Long`] knows how many elements it has, which stands first on the wire, and takes them from
+//! where they are kept when there is room to write them. A caller that needs all of it at once (a
+//! transaction, a script) asks for the [`whole`](Long::whole). Elements that lie elsewhere come in
+//! [parts](Long::elsewhere). Deliberately absent: what the elements are, which threads read them,
+//! and sockets.
 //!
 //! A collection is read from a snapshot, without its region's lock. Since the count is sent first, a failed read must
 //! close the connection. XREADGROUP is never streamed: it writes a row for each entry.
@@ -18,7 +19,7 @@ use parking_lot::Mutex;
 use super::encode::{Protocol, encode, encode_head, encode_pair};
 use super::reply::Reply;
 
-/// What the elements of a reply make up.
+/// The kind of aggregate that a reply's elements form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplyShape {
     /// An array of them.
@@ -65,13 +66,13 @@ pub enum ReadProgress {
     Here(BoxFuture<'static, Vec<Reply>>),
 }
 
-/// A reply that ends before it has said all that its head promises: the connection is of no use any more.
+/// A reply ended short of the count in its header, so the connection must be closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("a reply broke off: {0}")]
 pub struct Broken(pub String);
 
 impl ReplyShape {
-    /// Appends what stands before `count` items.
+    /// Appends the header for `count` items.
     pub fn put_head(self, count: u64, protocol: Protocol, out: &mut BytesMut) {
         encode_head(self, count, protocol, out);
     }
@@ -105,7 +106,7 @@ fn paired(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
 }
 
 impl Long {
-    /// A reply of `count` items, both of each pair counted.
+    /// A reply of `count` items; a pair counts as two.
     pub fn new(
         shape: ReplyShape,
         count: u64,
@@ -114,7 +115,7 @@ impl Long {
         Long::counted(shape, move || count, items)
     }
 
-    /// The same where they are to be counted first, which is done when the reply is written.
+    /// A reply whose items are not counted yet: `count` is called when the reply is written.
     pub fn counted(
         shape: ReplyShape,
         count: impl FnOnce() -> u64 + Send + 'static,
@@ -157,12 +158,12 @@ impl Long {
         }
     }
 
-    /// What its elements make up.
+    /// The kind of aggregate that the elements form.
     pub fn shape(&self) -> ReplyShape {
         self.shape
     }
 
-    /// Whether some of it lies elsewhere.
+    /// Whether some elements have to be fetched from elsewhere.
     pub fn is_elsewhere(&self) -> bool {
         self.rest.lock().more.is_some()
     }
@@ -176,7 +177,7 @@ impl Long {
         rest.left
     }
 
-    /// All of it at once, if it lies here; an error if that cannot be read.
+    /// The whole reply at once, if its elements are here; an error if they cannot be read.
     pub fn whole(&self) -> Reply {
         let mut rest = self.rest.lock();
         let mut items = Vec::new();
@@ -189,7 +190,7 @@ impl Long {
         self.shape.reply(items)
     }
 
-    /// All of it at once, wherever it lies.
+    /// The whole reply at once, fetching the elements that are elsewhere.
     pub async fn gathered(&self) -> Reply {
         let mut items = Vec::new();
         loop {
@@ -236,7 +237,7 @@ impl Long {
         Ok(ReadProgress::All)
     }
 
-    /// Elements that follow those that were read; none says that there are no more.
+    /// Supplies the next elements. An empty list means that there are no more.
     pub fn bring(&self, more: Vec<Reply>) {
         let mut rest = self.rest.lock();
         if more.is_empty() {
@@ -272,7 +273,7 @@ mod tests {
         Long::new(shape, count, (0..there).map(Reply::Int))
     }
 
-    /// The same in parts of three, of which the first is here.
+    /// A reply of numbers that come in parts of three, of which the first is here.
     fn numbers_elsewhere(shape: ReplyShape, count: u64, there: i64) -> Long {
         let part = move |from: i64| {
             (from..there.min(from + 3))

@@ -1,4 +1,4 @@
-//! What a reply consists of, for those who asked: whatever is not there, or is something else, reads as nothing.
+//! Accessors for the parts of a reply. A part that is missing or of another type reads as empty.
 
 use super::Reply;
 

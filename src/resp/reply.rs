@@ -29,8 +29,9 @@ pub enum Reply {
     Nil,
     /// Nothing; to RESP2 as an array that is not there: an aborted EXEC, a timed out BLPOP.
     NilArray,
-    /// Nothing yet. Whoever waits asks again with these arguments, in which it is said out what `now` meant at that moment;
-    /// to a client as an array that is not there.
+    /// A blocking command has no result yet. The caller retries with these arguments, in which
+    /// references to "now" are replaced by what they meant at that moment. A client sees a null
+    /// array.
     NotYet(Vec<Bytes>),
     /// Replies in order.
     Array(Vec<Reply>),
@@ -82,17 +83,17 @@ impl Reply {
         Reply::Error(Bytes::from(text.into()))
     }
 
-    /// Bytes.
+    /// A bulk string.
     pub fn bulk(bytes: impl Into<Bytes>) -> Self {
         Reply::Bulk(bytes.into())
     }
 
-    /// Bytes, or nothing.
+    /// A bulk string, or nil.
     pub fn bulk_or_nil(bytes: Option<Bytes>) -> Self {
         bytes.map_or(Reply::Nil, Reply::Bulk)
     }
 
-    /// Bytes that lie in the program.
+    /// A bulk string of static text.
     pub const fn bulk_static(text: &'static str) -> Self {
         Reply::Bulk(Bytes::from_static(text.as_bytes()))
     }
@@ -120,7 +121,7 @@ impl Reply {
         }
     }
 
-    /// Whether names have long replies.
+    /// Whether this is a [`Reply::Named`] with a [`Reply::Long`] among its values.
     pub fn has_long(&self) -> bool {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }

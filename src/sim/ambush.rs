@@ -1,5 +1,6 @@
-//! Ambushes: faults at the owners of one partition, in an order that hurts most. What a mistake takes to show is seldom one
-//! fault; it is that those who know something are gone just when others, who believe that they know, are asked.
+//! Ambushes: faults at the owners of one partition, in the order that hurts most. One fault seldom
+//! exposes a bug. It shows when the owners that have a write are gone just as others, which believe
+//! that they are current, are asked.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use crate::base::id::{Db, NodeId, Partition, Region};
 const HANDING_OVER: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(2);
 
-/// Ways from one node to another.
+/// Directed links between nodes.
 type Ways = Vec<(NodeId, NodeId)>;
 
 impl Source {
-    /// One after the other.
+    /// Runs one ambush after another.
     pub(super) async fn ambushes(mut self) {
         loop {
             self.pause(200, 1_500).await;
@@ -40,8 +41,8 @@ impl Source {
         }
     }
 
-    /// Some owners hear nothing of what W others, or fewer, acknowledge. Then these are cut off, but for one that ends, and
-    /// forgets what it may forget; and it meets those who never knew.
+    /// Some owners miss what W others, or fewer, acknowledge. Those others are then cut off, except
+    /// one that crashes, forgets what it may forget, and meets the owners that missed the writes.
     async fn relay(&mut self, mut owners: Vec<usize>) {
         let write = self.world.config.write_quorum();
         let enough = self.rng.chance(0.7);
@@ -55,7 +56,7 @@ impl Source {
         }
         let ignorant = owners.split_off(know.min(owners.len().saturating_sub(1)).max(1));
         let sick = self.world.config.faults.sick_disks && self.rng.chance(0.5);
-        // Who coordinates the others must be able to write.
+        // The owner that coordinates the others must be able to write.
         let last = if sick {
             owners.len() as u64 - 1
         } else {
@@ -80,8 +81,9 @@ impl Source {
         self.heal(after);
     }
 
-    /// The same while owners change: some of the old ones have not heard what the others acknowledged, and these are away as
-    /// soon as they have handed it over. Whoever took it over in word only, or was passed over by writes, is asked then.
+    /// An ambush while owners change: some old owners have missed what the others acknowledged, and
+    /// those others go away as soon as they have handed it over. That exposes a new owner that did
+    /// not really take the data over, or that writes passed by.
     pub(super) async fn hand_over(&mut self) {
         let partition = Partition(
             self.rng
@@ -91,7 +93,7 @@ impl Source {
             db: Db(u8::from(self.rng.chance(0.3))),
             partition,
         };
-        // The first one coordinates, and so is among those who know.
+        // The first owner coordinates, and so is among those that have the writes.
         let mut owners = self.world.owners_of(region);
         let (_, _, write) = self.world.config.quorums_of(region.db);
         let ignorant = owners.split_off(
@@ -167,8 +169,9 @@ impl Source {
         ways.get(at).copied().unwrap_or(Crash::Kill)
     }
 
-    /// The first owner and another do not hear each other, so that both coordinate, each for a part of those who own nothing;
-    /// the owners between them hear all, and start again meanwhile.
+    /// The first owner and another do not hear each other, so that both coordinate, each for a part
+    /// of the nodes that are not owners; the owners between them hear all, and start again
+    /// meanwhile.
     async fn bridge(&mut self, mut owners: Vec<usize>) {
         if owners.len() < 2 {
             return;
@@ -202,7 +205,7 @@ impl Source {
         self.heal(cut);
     }
 
-    /// Owners fall into two parts that do not hear each other; whoever is none hears both.
+    /// Splits the owners into two groups that cannot reach each other. Other nodes reach both.
     async fn split(&mut self, mut owners: Vec<usize>) {
         if self.rng.chance(0.5) {
             self.rng.shuffle(&mut owners);

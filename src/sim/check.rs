@@ -80,7 +80,7 @@ pub fn converged(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether nobody holds anything for others any more: no hint, no row, no clock of a region that it does not own.
+/// Checks that no node still holds a hint, or a row or clock of a region that it does not own.
 pub fn given_back(world: &World) -> Result<(), String> {
     for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
         let (me, replica, view) = (node.me, node.replica(), node.coordinator.view.load_full());
@@ -121,7 +121,7 @@ pub fn given_back(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether all nodes agree on who coordinates what, and whoever coordinates does so in a term of its own.
+/// Checks that all nodes agree on each partition's coordinator, and that it holds its own term.
 pub fn agree(world: &World) -> Result<(), String> {
     let nodes: Vec<Arc<Node>> = (0..world.len())
         .filter_map(|at| world.node(at))
@@ -148,7 +148,8 @@ pub fn agree(world: &World) -> Result<(), String> {
                 node.me
             ));
         }
-        // What its founder has coordinated since it was alone needs no term, until somebody claims it.
+        // A partition that the founder has coordinated since it was alone needs no term until a
+        // node claims one.
         if nodes
             .iter()
             .all(|node| node.replica().term(partition) == Term::NONE)
@@ -204,7 +205,7 @@ pub fn sound(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Ends every node and opens its disk again: what comes up is what went down. Nothing runs afterwards.
+/// Stops every node and checks that its disk reopens to the same state. Nothing runs afterwards.
 pub fn survives_a_restart(world: &World) -> Result<(), String> {
     let regions = regions(world)?;
     for at in world.members() {
@@ -234,7 +235,7 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether something that is stored ends within so long, or has ended already.
+/// Whether anything stored expires within `time`, or has expired.
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
     let until = EPOCH_MS + world.net.now_ms() + time.as_millis() as u64;
     let owned = regions(world)?;

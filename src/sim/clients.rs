@@ -171,7 +171,7 @@ impl SimClient {
     }
 }
 
-/// What a connection is, as far as its commands go.
+/// The state of a connection that affects its commands.
 #[derive(Debug, Clone, Copy)]
 pub struct Asking {
     /// Its database.

@@ -2,7 +2,7 @@
 //!
 //! | family | commands | promise |
 //! |---|---|---|
-//! | `k` | SADD, SREM, SPOP, SMEMBERS, SCARD, DEL, SUNIONSTORE | what was added and acknowledged is there unless somebody removed it; what was removed stays away |
+//! | `k` | SADD, SREM, SPOP, SMEMBERS, SCARD, DEL, SUNIONSTORE | what was added and acknowledged is there unless a client removed it; what was removed stays away |
 //! | `h` | HINCRBY, HGET, HLEN | sums are exact, field by field |
 //! | `g` | HSET, HDEL, HSETEX, HPEXPIRE, PEXPIRE | as `k`, and what has ended is gone: see [`super::hashes`] |
 //! | `z`, `p` | ZINCRBY, ZRANK; ZADD, ZPOPMIN | sums are exact; what was queued is there or was taken: see [`super::zsets`] |
@@ -10,7 +10,7 @@
 //! | `y` | RPUSH, LPOP, BLPOP, BLMPOP | whatever was pushed is popped: see [`super::lists`] |
 //! | `w` | SADD, HSET, SET, DEL under one key | whatever is there is the same everywhere |
 //!
-//! Every member is added once, so that whoever finds it knows which SADD that was.
+//! Every member is added once, so a member identifies its SADD.
 
 use std::collections::BTreeSet;
 
@@ -90,7 +90,7 @@ impl SimClient {
         }
     }
 
-    /// A member that is there, as far as somebody says.
+    /// A member of the set, according to `SRANDMEMBER`.
     async fn member_of(&mut self, key: &SimKey) -> Option<Bytes> {
         match self.ask(Db(0), &[b"SRANDMEMBER", key]).await.reply {
             Reply::Bulk(member) => Some(member),
@@ -207,8 +207,8 @@ fn values_of(entry: &Element) -> Vec<Bytes> {
         .collect()
 }
 
-/// Members that are there were added; those that were acknowledged and not removed are there; those that were removed by
-/// somebody who was told so, after they had been acknowledged, are not.
+/// Checks a set: its members were all added, acknowledged members that were not removed are there,
+/// and members whose later removal was acknowledged are gone.
 pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
     let mut joined = BTreeSet::new();
     let takes = |op: &&Op| matches!(op.deed, Deed::Leave(_) | Deed::Delete);
@@ -254,7 +254,7 @@ pub(super) fn elements(world: &World, key: &[u8], kind: Kind) -> Result<Vec<Elem
     elements_of(world, key, kind, kind.tag())
 }
 
-/// The same of other rows of which there is one for each element.
+/// The rows with `tag`, one for each element, that the first owner of a key has of a kind.
 pub(super) fn elements_of(
     world: &World,
     key: &[u8],

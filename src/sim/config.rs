@@ -12,7 +12,7 @@ use crate::replication::repair::throttle::Rules;
 use crate::ring::{Partitions, Replicas};
 use crate::storage::SyncPolicy;
 
-/// Everything that a run depends on besides its seed's stream of chance.
+/// Everything that a run depends on besides its random numbers.
 #[derive(Debug, Clone)]
 pub struct SimConfig {
     /// How many nodes, 1 to 9.
@@ -57,7 +57,7 @@ pub struct SimConfig {
     pub old: Vec<u64>,
     /// Most bytes of rows in one message of a comparison.
     pub page: u64,
-    /// Who changes layouts.
+    /// The layout changes that operators make.
     pub operators: Operators,
 }
 
@@ -119,7 +119,7 @@ pub struct Weather {
 }
 
 impl Faults {
-    /// Whether every node goes on to the end.
+    /// Whether no node is stopped during the run.
     pub fn nobody_ends(&self) -> bool {
         self.crashes + self.ambushes == 0 && !self.blackouts && !self.sick_disks
     }
@@ -323,7 +323,7 @@ impl SimConfig {
         usize::from(self.replicas).min(self.nodes)
     }
 
-    /// How many the one has that has most.
+    /// The highest number of owners that any database has.
     pub fn most_owners(&self) -> usize {
         self.second
             .map_or(0, |second| second.replicas.into())
@@ -354,7 +354,7 @@ impl SimConfig {
         usize::from(self.options.write_quorum).clamp(1, self.owners())
     }
 
-    /// How many replicas may have forgotten something at a time, without that anything acknowledged is lost.
+    /// How many replicas may have forgotten data at a time without losing an acknowledged write.
     pub fn may_forget(&self) -> usize {
         [Db(0), Db(1)]
             .map(|db| self.quorums_of(db).2)
@@ -415,7 +415,8 @@ impl SimConfig {
         self.all_strict() && self.writes_follow(0)
     }
 
-    /// Whether runs of it can show most bugs: three owners, quorums that meet, faults.
+    /// Whether runs of this configuration can show most bugs: three owners, quorums that meet,
+    /// faults.
     pub fn shows_much(&self) -> bool {
         self.owners() > 2 && self.quorums_meet() && self.writes_meet() && !self.is_calm()
     }

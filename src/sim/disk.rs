@@ -39,7 +39,7 @@ pub struct SimDisk {
 }
 
 impl SimDisk {
-    /// An empty one.
+    /// An empty disk.
     pub fn new(oracle: Arc<Mutex<Oracle>>, rng: Rng, plant: Option<Plant>) -> Arc<SimDisk> {
         Arc::new(SimDisk {
             rows: MemoryStore::new(),
@@ -59,7 +59,8 @@ impl SimDisk {
             .crash(self.rng.lock().below(self.rows.unsynced() as u64 + 1) as usize);
     }
 
-    /// Remembers its state, to return to it, and whether its mark says that its machine's end loses nothing.
+    /// Saves the disk's state for a rollback, and whether its mark promises that a power cut loses
+    /// nothing.
     pub fn remember(&self, promises_synced: bool) {
         let mut past = self.past.lock();
         past.push_back((self.rows.snapshot(), promises_synced));
@@ -68,10 +69,10 @@ impl SimDisk {
         }
     }
 
-    /// Returns to one of its former states, with the mark of then, or else of now; says whether there was one. Where that
-    /// mark trusts its rows whatever happened to its machine (`promises_synced` says so of the mark of now) it comes back as
-    /// files do that are copied into another directory: of a block device that is as it was before in every bit, or of
-    /// files that were written over in their place, nobody can tell.
+    /// Rolls the disk back to a saved state, with the mark of then or else the current one; false
+    /// if none was saved. If that mark promises synced rows (`promises_synced` says so of the
+    /// current mark), the state returns like files copied into another directory. A block device
+    /// restored bit for bit, or files overwritten in place, could not be detected.
     pub fn roll_back(&self, with_mark: bool, promises_synced: bool) -> bool {
         let mut past = self.past.lock();
         if past.is_empty() {
@@ -101,7 +102,7 @@ impl SimDisk {
         self.torn.swap(false, Ordering::Relaxed)
     }
 
-    /// Another, empty disk.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&self) {
         self.past.lock().clear();
         self.rows.wipe();
@@ -247,7 +248,7 @@ pub fn drive(env: &Arc<SimEnv>, committer: Committer) {
         loop {
             sleep(Duration::from_secs(1)).await;
             if committer.policy() == SyncPolicy::EverySec {
-                // A failure is kept by the committer and answers whoever waits.
+                // The committer keeps a failure and reports it to the writes that wait.
                 let _ = committer.sync();
             }
         }

@@ -1,4 +1,4 @@
-//! The world of one node's one life: its wall clock, its chance, its tasks, and its way into the network.
+//! The environment of one life of a node: wall clock, random numbers, tasks and network access.
 //!
 //! A node that is paused takes no step: each task of it waits at a [`Gate`] whatever woke it, timers included, and goes on,
 //! in the order in which they came there, when the gate opens. So a pause is what SIGSTOP is to a process.
@@ -24,7 +24,7 @@ use crate::peer::{Request, Response};
 /// Wall time when a run begins: late enough for clocks that are far behind.
 pub(super) const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// A clock on the wall: set wrong, going wrong, and jumping when told to. It outlives the node that reads it.
+/// A wall clock with an offset and a drift, which jumps on request. It outlives its node.
 #[derive(Debug)]
 pub struct WallClock {
     began: Instant,
@@ -55,7 +55,7 @@ impl WallClock {
     }
 }
 
-/// See the module.
+/// The simulated environment of a node, from one start to the next crash or stop.
 pub struct SimEnv {
     me: NodeId,
     life: u64,
@@ -137,7 +137,7 @@ impl SimEnv {
         self.tasks.lock().abort_all();
     }
 
-    /// Lets no task of it take a step, or lets all go on.
+    /// Pauses or resumes all tasks of the node.
     pub fn set_paused(&self, paused: bool) {
         self.gate.set_closed(paused);
     }

@@ -1,7 +1,7 @@
-//! Clients of hashes: they write fields, remove them, and have them end, one by one or with the whole hash.
+//! Clients of hashes: they write fields, remove them, and expire them singly or with the hash.
 //!
-//! Every field is written once. What was acknowledged is there unless somebody removed it or had it end; what was removed, or
-//! has ended, stays away.
+//! Every field is written once. What was acknowledged is there unless a client removed it or had it
+//! end; what was removed, or has ended, stays away.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -51,7 +51,7 @@ impl SimClient {
         }
     }
 
-    /// Removes a field that is there, as far as somebody says, or has it end.
+    /// Removes a field that `HRANDFIELD` names, or makes it expire.
     async fn remove_field(&mut self, key: SimKey, ms: u64) {
         let Reply::Bulk(field) = self.ask(Db(0), &[b"HRANDFIELD", &key]).await.reply else {
             return;

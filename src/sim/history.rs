@@ -68,7 +68,7 @@ pub enum Deed {
 /// A command on one key.
 #[derive(Debug, Clone)]
 pub struct Op {
-    /// Who sent it.
+    /// The client that sent the command.
     pub client: usize,
     /// When it was sent and when its outcome was known: places in the order of all such moments.
     pub began: u64,
@@ -83,7 +83,7 @@ pub struct Op {
 }
 
 impl Op {
-    /// What it wrote.
+    /// The value that the command wrote.
     pub fn value(&self) -> Option<&Bytes> {
         match &self.deed {
             Deed::Set(value) | Deed::Put { value, .. } => Some(value),
@@ -95,7 +95,8 @@ impl Op {
         self.outcome != Outcome::NotDone
     }
 
-    /// Whether it was over before `moment`. What is not known may happen at any later time.
+    /// Whether the command was over before `moment`. One of unknown outcome may act at any later
+    /// time.
     pub(super) fn was_over(&self, moment: u64) -> bool {
         self.outcome != Outcome::Unknown && self.ended < moment
     }
@@ -322,7 +323,7 @@ fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Resu
     Ok(())
 }
 
-/// Numbers that a counter gives, all by INCR: none is given twice, and whoever asks later is given a higher one.
+/// Checks the results of INCR: no number is given twice, and a later call gets a higher one.
 pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
     let number = |op: &Op| match op.deed {
         Deed::Number(number) => Some((number, op.began, op.ended)),

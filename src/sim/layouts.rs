@@ -24,13 +24,13 @@ pub struct Operators {
     pub spares: usize,
     /// Other values that N may take.
     pub replicas: Vec<u8>,
-    /// The same for the N that the second database has for itself.
+    /// Other values that the second database's own N may take.
     pub second: Vec<u8>,
 }
 
 impl Operators {
-    /// Draws them, without taking anything from the stream of chance that all else depends on. Quorums that meet go on
-    /// doing so: nothing that a run promises hangs on when a layout changes.
+    /// Draws the changes without advancing `rng`, on which all else depends. Quorums that overlap
+    /// go on doing so: no promise of a run depends on when a layout changes.
     pub fn draw(config: &SimConfig, rng: &Rng) -> Operators {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x1a40);
         if rng.chance(0.4) {
@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    /// Whether somebody knows that a machine's node was removed.
+    /// Whether any node knows that a machine's node was removed.
     pub fn is_removed(&self, at: usize) -> bool {
         let knows = |node: &Node| {
             node.membership()
@@ -317,7 +317,7 @@ impl Source {
         }
     }
 
-    /// Has a database get other owners than those who have it now: another N, or all that one of them has goes to others.
+    /// Changes the owners of a database: by another N, or by moving all that `owner` has to others.
     pub(super) fn take_from(&mut self, owner: usize, db: Db) {
         let second = self.world.config.operators.second.clone();
         if db == Db(1) && !second.is_empty() {

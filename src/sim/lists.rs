@@ -89,7 +89,7 @@ pub fn check_list(ops: &[Op], there: &[Bytes], follow: bool) -> Result<(), Strin
             push.is_acknowledged() && !had.contains(*value) && !left.contains(*value)
         })
         .collect();
-    // Whoever does not know whether it took something may have.
+    // A pop of unknown outcome may have taken elements.
     let unknown = ops
         .iter()
         .filter(|op| op.outcome == Outcome::Unknown && matches!(op.deed, Deed::Leave(_)))

@@ -33,7 +33,8 @@ struct Known {
 }
 
 impl World {
-    /// Whether node `at` may forget what it knows now. If so it is taken note of, and must forget at once.
+    /// Whether node `at` may lose its data now. If so the loss is recorded, and must happen at
+    /// once.
     pub fn forgets(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -68,7 +69,7 @@ impl World {
         least.min().unwrap_or_default()
     }
 
-    /// A node that is up ends for good, and what it knows goes with it. False if it cannot be said now what that is.
+    /// Records the loss of all that a running node holds. False if that cannot be determined now.
     pub(super) fn takes_along(&self, at: usize) -> bool {
         let Some(lost) = self.knowledge(at) else {
             return false;
@@ -90,7 +91,7 @@ impl World {
             .collect();
         let Some(all) = all else { return };
         let need = |db| self.config.quorums_of(db).2;
-        // Whoever was removed and lives on goes on to acknowledge.
+        // A removed node that is still running goes on acknowledging writes.
         let stays = |at: usize| {
             !self.is_removed(at) && self.node(at).is_some_and(|(node, _)| node.health().votes)
         };

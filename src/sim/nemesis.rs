@@ -26,7 +26,7 @@ pub(super) struct Source {
     faults: u16,
 }
 
-/// Lets things go wrong until the returned set is dropped.
+/// Injects faults until the returned set is dropped.
 pub fn unleash(world: &Arc<World>) -> JoinSet<()> {
     let Faults {
         crashes,
@@ -311,7 +311,7 @@ impl Source {
         self.rng.below(self.world.len() as u64) as usize
     }
 
-    /// What its latest fault is called among cuts.
+    /// The number by which the network knows the cuts of this source's latest fault.
     pub(super) fn name(&self) -> u64 {
         (u64::from(self.number) << 16) + u64::from(self.faults)
     }

@@ -44,9 +44,9 @@ pub type NodeLife = (NodeId, u64);
 /// An answer, as its caller gets it.
 type Answered = Result<Response, CallError>;
 
-/// See the module.
+/// The simulated network between all nodes.
 pub struct Net {
-    /// Who sees all.
+    /// The observer of all deltas and batches.
     pub oracle: Arc<Mutex<Oracle>>,
     plant: Option<Plant>,
     began: Instant,
@@ -63,7 +63,7 @@ struct State {
     links: BTreeMap<(NodeId, NodeId), Link>,
     calls: BTreeMap<u64, Call>,
     last_call: u64,
-    /// Who has made a link to whom.
+    /// The links that were made, from the dialling node to the dialled one.
     linked: BTreeSet<(NodeLife, NodeLife)>,
     /// By time, then in the order in which they were sent.
     events: BTreeMap<(Instant, u64), Event>,
@@ -419,8 +419,8 @@ impl Net {
         }));
     }
 
-    /// With the first thing that is sent a link is made, and whoever makes one learns what layouts the other side knows of
-    /// before it sends anything. False if that was news: what it would have sent was for other owners.
+    /// Makes a link before its first message, by which the sender learns the layouts that the
+    /// receiver knows. False if they were news: the message was then meant for other owners.
     fn link(&self, from: NodeLife, to: NodeLife, node: &Arc<Node>) -> bool {
         if !self.state.lock().linked.insert((from, to)) {
             return true;
@@ -515,7 +515,7 @@ impl Net {
             (Some(plant), Err(CallError::NoAnswer), Some(asked)) => plant.silence(&asked),
             (_, answered, _) => answered,
         };
-        // Who does not wait any more is not told.
+        // The caller may have stopped waiting.
         let _ = answer.send(answered);
     }
 
@@ -574,7 +574,7 @@ fn features(node: &Node, of: NodeId) -> u64 {
 /// Whether a request came in as many bytes as a program that can do what this node's can would have read, or as one is sent
 /// that can do nothing of it.
 fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
-    // Whoever was removed does not find itself among the members, and can do no less for that.
+    // A removed node does not find itself among the members, but still has all features.
     let own = node
         .coordinator
         .view

@@ -1,8 +1,10 @@
-//! What people have long had when something goes wrong: a few collections, large beside small, that were made before the first fault
-//! and of which nothing but the latest changes. Where replicas differ in parts of them, comparisons end in the middle and go on.
+//! Long-lived data: a few collections, large and small, that are filled before the first fault and
+//! change little afterwards. Where replicas differ in parts of them, comparisons stop in the middle
+//! of a collection and resume.
 //!
-//! Members are added and taken away one by one; whatever was there before and nobody removed has to be there in the end. So has a
-//! string that was about to end, once somebody was told that it will not.
+//! Members are added and taken away one by one; whatever was there before and nobody removed has to
+//! be there in the end. So has a string that was about to end, once a client was told that it will
+//! not.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +48,7 @@ fn key(number: usize) -> SimKey {
     .into()
 }
 
-/// Makes them, while all is well.
+/// Fills the collections, before any fault.
 pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), String> {
     let mut client = SimClient::new(world, history, 0);
     for (number, size) in world.config.old.iter().enumerate() {
@@ -78,7 +80,7 @@ pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(
     Ok(())
 }
 
-/// What became of a string that was to stay.
+/// Checks a string whose expiry was to be put off.
 pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String> {
     let lost = |op: &&Op| match &op.deed {
         Deed::Set(value) => op.is_acknowledged() && !last.contains(value),
@@ -90,7 +92,7 @@ pub fn check_prolonged(ops: &[Op], last: &BTreeSet<Bytes>) -> Result<(), String>
 }
 
 impl SimClient {
-    /// Whether the next command is about one of them.
+    /// Whether the next command is about a long-lived collection.
     pub(super) fn likes_old(&mut self) -> bool {
         !self.world.config.old.is_empty() && self.rng.chance(0.25)
     }
@@ -122,7 +124,7 @@ impl SimClient {
         self.send(Db(0), words, &key, stays).await;
     }
 
-    /// Changes one of them a little.
+    /// Makes a small change to the long-lived data.
     pub(super) async fn on_old(&mut self) {
         if self.rng.chance(0.3) {
             return self.prolong().await;

@@ -16,7 +16,7 @@ use crate::model::{Delta, RowKey};
 use crate::ring::Partitions;
 use crate::storage::{Batch, Space};
 
-/// See the module.
+/// Records every version, the violations and the trace of a run.
 #[derive(Debug)]
 pub struct Oracle {
     partitions: Partitions,
@@ -44,7 +44,7 @@ struct FanOut {
 }
 
 impl Oracle {
-    /// One that has seen nothing.
+    /// An oracle that has seen nothing.
     pub fn new(partitions: Partitions) -> Oracle {
         Oracle {
             partitions,
@@ -72,12 +72,12 @@ impl Oracle {
         (self.trace, self.events)
     }
 
-    /// Something happened that must not.
+    /// Records a violation.
     pub fn violate(&mut self, what: String) {
         self.violations.push(what);
     }
 
-    /// All of that.
+    /// The violations recorded so far.
     pub fn violations(&self) -> &[String] {
         &self.violations
     }
@@ -124,7 +124,8 @@ impl Oracle {
         self.given_up.push((Bytes::copy_from_slice(value), at_ms));
     }
 
-    /// Checks that no such value was first written more than `grace_ms` after that.
+    /// Checks that no value was first written more than `grace_ms` after its client was told that
+    /// the outcome is unknown.
     pub fn nothing_is_late(&self, grace_ms: u64) -> Result<(), String> {
         for (value, answered_ms) in &self.given_up {
             let first = self
@@ -182,7 +183,7 @@ impl Oracle {
         (!all.is_empty()).then(|| all.concat())
     }
 
-    /// Some of what it replaced, as far as it was seen.
+    /// The dots that the write of `value` was seen to replace; there may be more.
     pub fn replaced_by(&self, value: &Bytes) -> impl Iterator<Item = Dot> {
         let fan_outs = self
             .places_of(value)

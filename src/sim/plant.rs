@@ -63,7 +63,7 @@ plants! {
     ClaimsGrantedBlindly,
     /// Terms do not outlive a restart.
     TermsForgotten,
-    /// Who is asked about a row says that it has nothing to add.
+    /// A replica that is asked about a row says that it has nothing to add.
     RowsUnasked,
     /// What is gone is not said of a row.
     RowsWithoutDeletions,
@@ -123,15 +123,15 @@ plants! {
     LayoutUnheard,
     /// While owners change a write needs no quorum of the new ones.
     NewOwnersUntold,
-    /// Who is to own a partition no more forgets it at once.
+    /// A node that is to give up a partition forgets it at once.
     FormerOwnersForget,
-    /// Whoever was removed is heard like a member, and not told that it is none.
+    /// A removed node is treated as a member, and is not told of its removal.
     RemovedHeard,
     /// All databases have as many owners as the one that has most, whatever their quorums are sized for.
     OneNForAll,
-    /// Of a partition only those regions are compared that all who share it own.
+    /// Only those regions of a partition are compared that all of its owners own.
     FewerOwnersUncompared,
-    /// Whoever coordinates a region without owning it is not told of its rows.
+    /// A node that coordinates a region without owning it is not told of its rows.
     ProxyUnanswered,
     /// What a page of a comparison did not come to is taken for equal.
     PagesTakenForAll,
@@ -141,9 +141,9 @@ plants! {
     CommandsWithoutEnd,
     /// A coordinator deletes what has expired by its own rows, without hearing the others.
     ReapedUnasked,
-    /// Nobody hears whom others reach.
+    /// Nodes do not hear which peers the others reach.
     OwnEyesOnly,
-    /// Owners of a partition who only change places are taken to hold all that is to be theirs.
+    /// Owners of a partition that only change places are taken to hold all that is to be theirs.
     OrderAloneUnpulled,
     /// Both ends of a broken link coordinate, and neither learns what the other has built on.
     TwoCoordinators,
@@ -285,7 +285,7 @@ impl Plant {
         }
     }
 
-    /// For whom `node` takes whoever asks it.
+    /// The peer that `node` takes a request of `from` to come from.
     pub fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
         let is_heard =
@@ -399,7 +399,7 @@ impl Plant {
         }
     }
 
-    /// What one that asked and was not answered believes.
+    /// The result that a caller gets for an unanswered request.
     pub fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
             (Plant::SilenceIsConsent, Request::Apply { .. } | Request::Keep { .. }) => {
@@ -418,7 +418,7 @@ impl Plant {
             && matches!(request, Request::Apply { .. } | Request::Keep { .. })
     }
 
-    /// Whether runs of a configuration can show it.
+    /// Whether runs of `config` can expose this bug.
     pub fn shows_in(self, config: &SimConfig) -> bool {
         let Faults {
             wipes,
@@ -605,7 +605,8 @@ pub fn forget_counting(mark: &[u8]) -> Bytes {
     mark.into()
 }
 
-/// The row that such a node would have written last: the mark's ceiling, after format and actor.
+/// The row that a node that stopped in order would have written last: the mark's ceiling, after
+/// format and actor.
 pub fn end_of(space: Space, key: &[u8], mark: &Bytes) -> Option<Bytes> {
     ((space, key) == (Space::Node, LAST_KEY))
         .then(|| mark.iter().copied().skip(1 + 8).take(8).collect())

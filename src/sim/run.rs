@@ -36,7 +36,7 @@ const HEALING: Duration = Duration::from_secs(60);
 const LARGE: u64 = 10_000;
 const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
     /// Its seed.
@@ -61,7 +61,7 @@ pub struct Report {
     pub named_faults: Vec<FaultName>,
 }
 
-/// What a run is to be besides its seed.
+/// The options of a run besides its seed.
 #[derive(Debug, Clone, Default)]
 pub struct Choice {
     /// A bug to plant.
@@ -186,7 +186,7 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
         .collect();
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| format!("a client ended badly: {error}"))?;
-        // Who still waits for an answer gets it in whatever weather there is.
+        // Clients that still wait for an answer get it while the faults go on.
     }
     drop(faults);
     Ok(())

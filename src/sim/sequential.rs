@@ -50,9 +50,9 @@ pub fn check_own(
     }
 }
 
-/// Whether whoever wrote behind `op` may not have seen what it wrote, since a coordinator had replaced or removed that and its
-/// client was not told. If the coordinator forgets that before it has told anybody, what it hid is there again, beside the
-/// later one.
+/// Whether a later writer may have missed the value of `op`, because a command of unknown outcome
+/// had replaced or removed it. If that command's coordinator forgets it before replicating it, the
+/// hidden value is there again, beside the later one.
 fn is_hidden(ops: &[Op], op: &Op) -> bool {
     let changes = |by: &&Op| by.value().is_some() || by.deed == Deed::Delete;
     let behind = ops.iter().filter(changes).filter(|by| by.began > op.ended);
@@ -146,7 +146,7 @@ fn check_own_read(
     }
 }
 
-/// A lock: of those that took it, no two held it at once for certain; and who holds it is there.
+/// Checks a lock: no two clients certainly held it at once, and the holder's token is stored.
 pub fn check_lock(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<(), String> {
     let mut held: Vec<(u64, u64, &Bytes)> = Vec::new();
     for taken in ops.iter().filter(|op| op.outcome == Outcome::Done) {

@@ -117,7 +117,7 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
         .map(|(key, _)| key.clone())
         .filter(|key| key.starts_with(b"x"))
         .collect();
-    // Who was there at first may have left.
+    // The founding nodes may have left.
     let Some(at) = world.members().into_iter().next() else {
         return;
     };

@@ -3,7 +3,7 @@
 //! | family | commands | promise |
 //! |---|---|---|
 //! | `r` | DYNAMO.GET, PUT, DEL with contexts | siblings are exactly the causally maximal writes |
-//! | `s` | SET and kin, GETSET, MSET, MGET, DEL | what was acknowledged is there or was replaced by who saw it |
+//! | `s` | SET and kin, GETSET, MSET, MGET, DEL | what was acknowledged is there or was replaced by a write that saw it |
 //! | `q` | SET, GET, DEL of one client that hops between nodes | under `strict`: as on one Redis |
 //! | `l` | SET NX, released with a context | under `strict`: one holder at a time |
 //! | `a` | APPEND | no word twice, none lost; under `strict` GET shows all that were acknowledged |
@@ -38,7 +38,7 @@ const CONTENDED: &[u8] = b"nnnnal";
 const CROWDED: &str = "{s}";
 const LONG: usize = 12_000;
 
-/// How often to look who has what is waited for.
+/// How often to check which nodes have the write that WAIT waits for.
 const MOMENT: Duration = Duration::from_millis(1);
 
 /// How long keys are new.
@@ -376,8 +376,8 @@ impl SimClient {
         }
     }
 
-    /// WAIT, and who had its write, or may have had it, at some moment meanwhile: whoever owns it no more forgets it when
-    /// somebody else has got it, and each was asked while it had it.
+    /// Sends WAIT, and collects the nodes that had the write, or may have had it, at any moment
+    /// meanwhile: a former owner may confirm the write and then forget it after handing it over.
     async fn wait_for(&mut self, region: Region, dot: Dot) -> (Told, BTreeSet<usize>) {
         let world = self.world.clone();
         let mut had = world.may_have(region, dot);

@@ -34,13 +34,13 @@ use crate::storage::{Space, Store, SyncPolicy};
 /// What the program before this one could do.
 const EARLIER_FEATURES: u64 = FEATURES & !NAMED_ENDS;
 
-/// See the module.
+/// A simulated cluster: its machines, network and oracle.
 pub struct World {
     /// What it was made of.
     pub config: SimConfig,
     /// Its network.
     pub net: Arc<Net>,
-    /// Who sees all.
+    /// The observer of all deltas and batches.
     pub oracle: Arc<Mutex<Oracle>>,
     machines: Vec<Machine>,
     rng: Mutex<Rng>,
@@ -146,7 +146,7 @@ impl World {
         })
     }
 
-    /// The same of one region.
+    /// The owners of a region in their order, as a running node knows them; empty if none runs.
     pub fn owners_of(&self, region: Region) -> Vec<usize> {
         let Some((node, _)) = (0..self.len()).find_map(|at| self.node(at)) else {
             return Vec::new();
@@ -170,7 +170,7 @@ impl World {
         *self.machines[at].part.lock() = part;
     }
 
-    /// Tells a machine who the members are, for when it starts with an empty disk.
+    /// Gives a machine the membership to use when it starts with an empty disk.
     pub(super) fn tell(&self, at: usize, membership: Membership) {
         *self.machines[at].told.lock() = Some(membership);
     }
@@ -187,7 +187,7 @@ impl World {
         self.machines.len()
     }
 
-    /// Never.
+    /// Whether there are no machines, which is never the case.
     pub fn is_empty(&self) -> bool {
         self.machines.is_empty()
     }
@@ -202,12 +202,12 @@ impl World {
         self.machines[at].running.lock().up.clone()
     }
 
-    /// Chance.
+    /// A random number below `bound`.
     pub fn below(&self, bound: u64) -> u64 {
         self.rng.lock().below(bound)
     }
 
-    /// A stream of chance of one's own.
+    /// An independent random generator, seeded from the world's.
     pub fn fork(&self) -> Rng {
         self.rng.lock().fork()
     }
@@ -363,7 +363,7 @@ impl World {
         self.named.lock().0.clone()
     }
 
-    /// Lets a node, if it is up, take no step, or lets it go on.
+    /// Pauses or resumes a node, if it is up.
     pub fn set_paused(&self, at: usize, paused: bool) {
         let Some((_, env)) = self.node(at) else {
             return;
@@ -456,7 +456,8 @@ impl World {
         self.count("clock jump");
     }
 
-    /// Ends all that goes wrong, and starts who is down. Clocks go on from when the latest of their deadlines is past.
+    /// Ends all that goes wrong, and starts the nodes that are down. Clocks go on from when the
+    /// latest of their deadlines is past.
     pub fn calm(&self) {
         self.net.set_weather(Weather {
             delay_ms: 3,
@@ -649,7 +650,7 @@ impl World {
     }
 }
 
-/// The same founders, who began with a layout in which databases have an N of their own.
+/// Gives the founders a first layout in which databases have an N of their own.
 fn with_own(mut founders: Membership, replicas: Replicas) -> Membership {
     let members = founders.settled().members().to_vec();
     founders.settle_on(Arc::new(plan(

@@ -1,7 +1,8 @@
-//! Clients of sorted sets: those who count by scores, and those who take from a queue what stands first.
+//! Clients of sorted sets: some count with scores, others pop from a priority queue.
 //!
-//! Increments add up, member by member. What was queued and acknowledged is there unless somebody took or removed it; where
-//! nothing goes wrong nobody is given what another one had. And members are found where their scores say.
+//! Increments add up, member by member. What was queued and acknowledged is there unless a client
+//! took or removed it; where nothing goes wrong no member is popped twice. And members are found
+//! where their scores say.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +69,7 @@ impl SimClient {
     }
 }
 
-/// What somebody took: a member and its score, or nothing. It may have been any where nobody knows.
+/// What a pop took: one member or none. Without a proper reply it may have taken any.
 fn taken(reply: &Reply) -> Deed {
     match reply {
         Reply::Array(parts) => match parts.first() {

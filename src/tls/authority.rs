@@ -12,14 +12,14 @@ use rcgen::{
 };
 use rustls::pki_types::UnixTime;
 
-/// See the module.
+/// A certificate authority that exists only in memory and issues certificates as files.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
 }
 
 impl Authority {
-    /// Makes one, and writes its certificate to `ca.crt` in `dir`.
+    /// Makes an authority, and writes its certificate to `ca.crt` in `dir`.
     pub fn create(dir: &Path) -> io::Result<Authority> {
         let mut params = params("redynamo throw-away authority", &[], 3650)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

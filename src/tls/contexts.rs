@@ -15,7 +15,7 @@ use super::trust::Trust;
 use super::{Party, TlsError, files, suites};
 use crate::config::{KeyFiles, Requirement, TlsConfig};
 
-/// See the module.
+/// The rustls configurations of a node, one for each kind of connection.
 pub struct Contexts {
     clients: Arc<ServerConfig>,
     peers: Arc<ServerConfig>,
@@ -76,7 +76,8 @@ impl Contexts {
     }
 }
 
-/// How `redynamo status` and its kin meet a node. Given a node's own settings, they trust its certificate too.
+/// The client configuration of subcommands like `redynamo status`. Given a node's own settings, it
+/// trusts that node's certificate too.
 pub fn for_command_line(config: &TlsConfig) -> Result<Arc<ClientConfig>, TlsError> {
     let mut trusted = files::authorities(config)?;
     if let Some(own) = &config.server {

@@ -46,7 +46,7 @@ const LOOK: Duration = Duration::from_millis(500);
 #[error("{0}")]
 pub struct TlsError(String);
 
-/// Who is expected on a port.
+/// The kind of caller that a port expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Party {
     /// Clients, whose certificates are asked for as `tls-auth-clients` says.
@@ -116,7 +116,7 @@ impl Tls {
         self.plain_links.clone()
     }
 
-    /// How many of them there are.
+    /// The number of unencrypted peer connections.
     pub fn plain_links(&self) -> u64 {
         Arc::strong_count(&self.plain_links) as u64 - 1
     }
@@ -158,7 +158,7 @@ impl Tls {
         Some(digest)
     }
 
-    /// Meets a connection that a listener has accepted.
+    /// Runs the TLS handshake on an accepted connection.
     pub async fn accept(
         &self,
         socket: TcpStream,

@@ -10,8 +10,8 @@ use tokio_rustls::TlsStream;
 
 use super::trust::common_name;
 
-/// See the module. What TLS has taken and the socket has not goes out while the stream is read, so a task that writes and
-/// then waits for input need not flush.
+/// A socket with or without TLS. What TLS has taken and the socket has not goes out while the
+/// stream is read, so a task that writes and then waits for input need not flush.
 pub enum Stream {
     /// Not encrypted.
     Plain(TcpStream),
@@ -64,7 +64,7 @@ impl Stream {
         .map_err(io::Error::other)
     }
 
-    /// Writes what is taken at once.
+    /// Writes as much as can be written without waiting.
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Plain(socket) => socket.try_write(bytes),

@@ -49,7 +49,7 @@ pub fn fill(wire: &mut Wire) {
     assert_eq!(wire.call(&words.collect::<Vec<_>>()), Value::Int(5_000));
 }
 
-/// All that people can see.
+/// All data that clients can see.
 pub fn seen(wire: &mut Wire) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
     let mut say = |line: &str| {

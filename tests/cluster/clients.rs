@@ -1,4 +1,4 @@
-//! What clients meet that come early, late, or in crowds, and that the node outlives whoever started it.
+//! Clients that connect early, late or in crowds, and a node that outlives its parent process.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};

@@ -232,8 +232,9 @@ fn who_asked_for_notices_hears_without_asking_where_the_slots_of_a_dead_node_are
     until_moved(&mut wires[0], "GET key:1");
 }
 
-/// What go-redis does with a cluster by default, as its sources have it (v9.22): every connection asks for notices, and nobody
-/// heeds them. It asks for the slots when it is sent elsewhere, and else once a minute. Until then it dials who had a slot.
+/// What go-redis does with a cluster by default, as its sources have it (v9.22): every connection
+/// asks for notices, and nobody heeds them. It asks for the slots when it is sent elsewhere, and
+/// else once a minute. Until then it dials the node that had a slot.
 struct GoRedis {
     wires: BTreeMap<u16, Wire>,
     slots: Vec<(i64, i64, u16)>,

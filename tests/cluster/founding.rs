@@ -1,4 +1,5 @@
-//! Which cluster a node belongs to: nodes that found one, lose their disks, or are told late whom to join.
+//! Which cluster a node belongs to: nodes that found one, lose their disks, or are told late which
+//! node to join.
 
 use std::fs;
 use std::time::Instant;
@@ -119,7 +120,7 @@ fn a_node_that_was_alone_joins_when_it_is_told_to_if_it_is_empty_and_else_names_
         line.contains("cluster id ") && line.contains(" is not ") && line.contains("holds data"),
         "{line}"
     );
-    // Also if whom it is to join is there only later.
+    // Also if the node to join comes up only later.
     first.kill();
     used.serve();
     assert_eq!(used.wire().say("GET own"), Value::from("x"));

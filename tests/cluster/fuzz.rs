@@ -240,7 +240,7 @@ fn spoil(port: u16, seed: u64) {
     }
 }
 
-/// Makes things up.
+/// Generates random requests.
 struct Author {
     rng: Rng,
     /// Contexts that nodes gave.
@@ -531,7 +531,7 @@ impl Author {
         }
     }
 
-    /// The same bytes, whole or in pieces.
+    /// Leaves `bytes` whole, or cuts them into pieces of random size.
     fn pieces(&mut self, bytes: Vec<u8>) -> Vec<Vec<u8>> {
         let most = match self.rng.below(20) {
             0 => 3,

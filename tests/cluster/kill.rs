@@ -45,7 +45,8 @@ enum Op {
     Pair(u64),
     /// Writes the next version of a key that only this client writes.
     Rewrite { key: u64, version: u64 },
-    /// Adds to the end of a key that only this client writes: whoever coordinates must know what is there already.
+    /// Adds to the end of a key that only this client writes: the coordinator must know what is
+    /// there already.
     Append { key: u64, id: u64 },
     /// Counts.
     Increment(usize),
@@ -220,7 +221,7 @@ struct ClientLog {
 struct Worker<'t> {
     name: usize,
     ports: &'t [u16],
-    /// Whom it talks to now, counted from its own node.
+    /// The node that the client talks to now, counted from its own node.
     away: usize,
     client: Option<Box<dyn Client>>,
     client_log: ClientLog,
@@ -365,7 +366,7 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
         .filter(|(at, _)| is_late(at))
         .map(|(at, why)| (at.duration_since(began), why))
         .collect();
-    // A machine that is busy with something else answers too late now and then, whoever is alive.
+    // A busy machine answers too late now and then, even with all nodes alive.
     assert!(
         late.len() as u64 <= keys() / 1000,
         "deaths at {:?}, failures at {late:?}",

@@ -1,4 +1,4 @@
-//! Large collections, which are read while they are written to whoever asked.
+//! Large collections, which are streamed to the client while they are read.
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read, Write};

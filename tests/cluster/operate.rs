@@ -204,7 +204,7 @@ impl Told {
             .unwrap_or_else(|error| panic!("{line}: {error} in {}", told.said))
     }
 
-    /// The same as [`Told::did`], as soon as a node that was killed is taken for dead.
+    /// Runs [`Told::did`] as soon as a killed node is taken for dead.
     fn did_when_dead(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let began = Instant::now();
         while Told::of(cluster, &line.replace(" --yes", ""))
@@ -218,7 +218,7 @@ impl Told {
     }
 }
 
-/// The same as `redynamo status`, for whoever has redis-cli only.
+/// The lines of `DYNAMO.STATUS`, which is `redynamo status` for users of redis-cli.
 fn status(cluster: &Cluster) -> Vec<String> {
     cluster.nodes[1]
         .wire()
@@ -347,7 +347,8 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
         let mut fourth = Node::new(parent.path(), "node-4", &["--join", &first]);
         fourth.serve();
         if round == 1 {
-            // Who asks at once is not told that nothing happens, only since the others do not know the new node yet.
+            // Asked at once, before the others know the new node, `transfers` must not say that
+            // nothing happens.
             Told::did(&cluster, "transfers", IN_FORCE);
             assert!(owned(&cluster, "node-4") > 0);
         }

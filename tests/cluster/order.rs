@@ -166,7 +166,7 @@ fn commands_of_one_connection_to_one_key_never_overtake_each_other() {
     });
 }
 
-/// What a key may hold here.
+/// The values that the keys are expected to hold.
 #[derive(Default, Clone)]
 struct Model(Vec<Option<String>>);
 

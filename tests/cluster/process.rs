@@ -46,7 +46,7 @@ pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
     ports.try_into().unwrap()
 }
 
-/// A node's place: its directory, ports and words. It runs or not.
+/// A node's directory, ports and arguments, and its process while it runs.
 pub struct Node {
     pub name: String,
     pub dir: PathBuf,
@@ -188,12 +188,12 @@ impl Node {
         self.child.as_ref().unwrap().id()
     }
 
-    /// All that it has said since its directory was made, over all its lives.
+    /// The node's log, across all restarts.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// Waits until it has said something.
+    /// Waits until the log contains `wanted`.
     pub fn wait_until_it_says(&self, wanted: &str) {
         let began = Instant::now();
         while !self.log().contains(wanted) {
@@ -272,7 +272,7 @@ pub fn is_starting(answer: &Value) -> bool {
     matches!(answer, Value::Error(text) if text.starts_with("LOADING "))
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_so() {
@@ -299,12 +299,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// As many nodes, serving, and each sees all others.
+    /// Starts `count` nodes, and waits until each sees all others.
     pub fn of(count: usize, words: &[&str]) -> Cluster {
         Cluster::placed(count, words, |_| {})
     }
 
-    /// The same, each at the place that `place` gives it.
+    /// Like [`Cluster::of`], but `place` may change each node before it starts.
     pub fn placed(count: usize, words: &[&str], place: impl Fn(&mut Node)) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let mut nodes: Vec<Node> = Vec::new();
@@ -329,7 +329,8 @@ impl Cluster {
         self.nodes.iter().map(|node| node.port).collect()
     }
 
-    /// Waits until every node sees all nodes alive, and all agree on who coordinates what and that everyone takes part.
+    /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
+    /// some keys.
     pub fn wait_until_whole(&self) {
         let began = Instant::now();
         let mut seen = Err("nothing yet".to_owned());

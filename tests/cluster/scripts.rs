@@ -165,7 +165,8 @@ fn scripts_in_a_transaction_are_done_with_the_rest_of_it() {
     });
 }
 
-/// Whoever coordinates is killed again and again while a script writes three keys; what is there afterwards is whole.
+/// The coordinator is killed again and again while a script writes three keys; what is there
+/// afterwards is whole.
 #[test]
 fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
     const SET_ALL: &str = "for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1]) end";
@@ -322,10 +323,10 @@ fn a_script_whose_node_stands_still_is_finished_once() {
     assert!(twice <= 3, "{twice} writes were done twice");
 }
 
-/// One that does not end keeps only those waiting who need its keys, and can be ended from any node; one that has written
-/// cannot, and ends by itself, leaving nothing.
-/// The script must hold up neither its thread's other tasks nor a peer's connection, or pings stop and the node is
-/// taken for dead.
+/// An endless script blocks only the clients that need its keys, and can be ended from any node;
+/// one that has written cannot, and ends by itself, leaving nothing. The script must hold up
+/// neither its thread's other tasks nor a peer's connection, or pings stop and the node is taken
+/// for dead.
 #[test]
 fn a_script_that_does_not_end_is_ended() {
     let cluster = Cluster::of(

@@ -1,4 +1,5 @@
-//! What a cluster tells those who run it: a command explained, the terminal's screens, and logs that give nothing away.
+//! What a cluster tells its operators: a command explained, the terminal's screens, and logs that
+//! give nothing away.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -211,7 +212,7 @@ fn no_key_and_no_value_is_logged_unless_details_are_asked_for() {
                 Duration::from_millis(300),
             )
             .unwrap();
-            // Whoever gets no answer has asked for something to come: what matters is what is said of it.
+            // A blocking command gets no answer. Only what is logged about it matters here.
             let _ = wire.try_call(&call);
         }
     }
@@ -249,7 +250,7 @@ fn nobody_is_woken_by_a_start_a_join_or_a_stop() {
             log.contains("Ready to accept connections") && log.contains("bye bye"),
             "{log}"
         );
-        // Whoever stays cannot tell that it was meant to go.
+        // The remaining nodes cannot tell that a peer was meant to stop.
         let of_others =
             |line: &&str| line.contains("is down") || line.contains("This node is alone");
         let warnings: Vec<&str> = log
@@ -406,7 +407,7 @@ fn top_shows_a_cluster_in_a_terminal_and_ends_while_its_node_hangs() {
     signal(cluster.nodes[0].pid(), "CONT");
 }
 
-/// Each key is on all three nodes: who adds up what they say must not count it three times.
+/// Each key is on all three nodes, but the sum of their figures must count it once.
 #[test]
 fn keys_that_all_nodes_count_add_up_to_what_the_cluster_has() {
     let cluster = Cluster::of(3, &[]);

@@ -91,7 +91,7 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
         let readers: Vec<_> = readers.collect();
         let mut wires: Vec<Wire> = cluster.nodes.iter().map(|node| node.wire()).collect();
         (0..ENTRIES).for_each(|n| drop(wires[n % 3].say(&format!("XADD s * f {n}"))));
-        // One who gets two of them leaves somebody without.
+        // A reader that gets two end marks leaves another without one.
         while !readers.iter().all(|reader| reader.is_finished()) {
             wires[0].say("XADD s * f end");
             sleep(Duration::from_millis(5));

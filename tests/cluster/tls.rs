@@ -1,4 +1,4 @@
-//! TLS for clients: who gets in, which files are taken, and what is said of those that are not.
+//! TLS for clients: which are admitted, which files are accepted, and the errors for the others.
 
 use std::fs;
 use std::io::{Read, Write};

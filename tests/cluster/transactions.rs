@@ -174,7 +174,8 @@ fn readers_never_see_half_of_a_transaction_of_one_slot() {
     });
 }
 
-/// Whoever coordinates is killed again and again while transactions run; what is there afterwards is whole.
+/// The coordinator is killed again and again while transactions run; what is there afterwards is
+/// whole.
 #[test]
 fn a_coordinator_that_dies_leaves_all_of_a_transaction_or_nothing() {
     let mut cluster = Cluster::of(3, &[]);

@@ -30,7 +30,7 @@ fn id_of(wire: &mut Wire, name: &str) -> String {
         .text()
 }
 
-/// Kills a node, takes its directory away and starts it again; it knows only whom to join.
+/// Kills a node, takes its directory away and starts it again; it knows only which node to join.
 fn wipe(cluster: &mut Cluster, at: usize) {
     let seed = format!(
         "127.0.0.1:{}",
@@ -119,7 +119,7 @@ fn the_place_of_a_live_member_is_not_given_away() {
         twin.log()
     );
     cluster.wait_until_whole();
-    // It was only waiting for the place: once that is free it takes it, and who comes back then is sent away.
+    // The twin takes the place as soon as it is free, and the original is refused when it returns.
     cluster.nodes[1].kill();
     twin.wait_until_it_answers();
     let status = cluster.nodes[1].start().wait_for_the_end();

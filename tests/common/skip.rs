@@ -1,9 +1,9 @@
-//! What a test says that needs more than this machine allows.
+//! Skipping tests that need more than the machine allows.
 
 use std::io::{Write, stderr};
 
-/// Says past the test harness, which hides what passes, that a test is left out. It fails instead where `REDYNAMO_NO_SKIPS` is
-/// set: there all that is needed is said to be there.
+/// Reports a skipped test, bypassing the harness, which hides the output of passing tests. Fails
+/// instead if `REDYNAMO_NO_SKIPS` is set.
 pub fn skip(why: &str) {
     assert!(
         std::env::var_os("REDYNAMO_NO_SKIPS").is_none(),

@@ -98,7 +98,7 @@ impl Wire {
         Wire::open(port).unwrap_or_else(|error| panic!("port {port}: {error}"))
     }
 
-    /// Another hand on the same connection, for writing while this one reads.
+    /// A second handle on the connection, for writing while this one reads.
     pub fn writer(&self) -> TcpStream {
         self.stream.get_ref().try_clone().unwrap()
     }

@@ -1,4 +1,5 @@
-//! What goes over a connection, below commands: who writes before it reads, who speaks something else, and who is refused.
+//! Connections below the level of commands: clients that write before they read, speak another
+//! protocol, or are refused.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;

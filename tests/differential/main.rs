@@ -1,4 +1,4 @@
-//! The same script to Redis and to us: the same bytes back, in RESP2 and in RESP3.
+//! Sends each script to Redis and to redynamo, and expects identical bytes in RESP2 and RESP3.
 //!
 //! Three pairs are compared: Redis with Redis, which shows that the scripts ask nothing that Redis itself answers now so
 //! and now otherwise; Redis with the commands on a replica in memory, without a server; Redis with the program. Where
@@ -35,7 +35,7 @@ use script::{Compared, Line, Script};
 use servers::Server;
 use wire::{Connection, Frame};
 
-/// Who answers a script.
+/// A server, or a substitute for one, that answers a script.
 trait Speaker {
     /// The bytes of the reply; nothing of what this speaker has no way to run.
     fn ask(&mut self, args: &[Bytes]) -> Option<Bytes>;

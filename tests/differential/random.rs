@@ -14,7 +14,7 @@ use super::{Frame, InMemory, Speaker, script, wire};
 const SEEDS: u64 = 50;
 const COMMANDS: usize = 300;
 
-/// DBSIZE is not among them: Redis counts what has expired until somebody asks for it.
+/// DBSIZE is not among them: Redis counts what has expired until a client asks for it.
 ///
 /// HyperLogLogs have keys of their own (`H`): Redis keeps an estimate in their bytes, which a GET would show.
 ///
@@ -423,7 +423,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
     }
 }
 
-/// A reply without the estimate that Redis keeps in a HyperLogLog once somebody has asked for it.
+/// A reply without the estimate that Redis keeps in a HyperLogLog once a client has asked for it.
 fn without_estimates(reply: &[u8]) -> Vec<u8> {
     const MAGIC: &[u8] = b"HYLL";
     let mut reply = reply.to_vec();

@@ -23,7 +23,7 @@ impl Server {
         Server::redis_with(&[])
     }
 
-    /// The same with other settings besides.
+    /// Starts Redis with additional settings; none where it is not installed.
     pub fn redis_with(words: &[&str]) -> Option<Server> {
         if !is_redis_installed() {
             return None;
@@ -44,7 +44,7 @@ impl Server {
         ))
     }
 
-    /// Two of them.
+    /// Two Redis servers.
     pub fn two_of_redis() -> Option<[Server; 2]> {
         Some([Server::redis()?, Server::redis()?])
     }
@@ -71,7 +71,7 @@ impl Server {
         Server::ours_with(&[])
     }
 
-    /// The same, seen as a Redis Cluster.
+    /// Starts this program, to be reached through its port for cluster clients.
     pub fn our_cluster_mode() -> Server {
         let port = free_port();
         let mut server = Server::ours_with(&["--cluster-port", &port.to_string()]);
@@ -79,7 +79,7 @@ impl Server {
         server
     }
 
-    /// The same with other settings besides.
+    /// Starts this program with additional settings.
     pub fn ours_with(words: &[&str]) -> Server {
         let program =
             std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());

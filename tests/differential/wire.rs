@@ -34,7 +34,7 @@ impl Connection {
             .unwrap_or_else(|error| panic!("{args:?}: {error}"))
     }
 
-    /// The same, for a server that may not be there yet.
+    /// Sends a command and returns its reply, or an error if the server is not there yet.
     pub fn try_call(&mut self, args: &[Bytes]) -> std::io::Result<Bytes> {
         self.send(args)?;
         self.read_reply()
@@ -203,7 +203,7 @@ impl Frame {
         }
     }
 
-    /// The same with every score written in one way.
+    /// This frame with every score written in one way.
     pub fn scores(&self) -> Frame {
         match self {
             Frame::Many(mark, items) => {
@@ -216,7 +216,7 @@ impl Frame {
         }
     }
 
-    /// The same with the elements of every aggregate in one order.
+    /// This frame with the elements of every aggregate in one order.
     pub fn sorted(&self) -> Frame {
         match self {
             Frame::Many(mark, items) => {

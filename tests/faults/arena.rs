@@ -17,7 +17,7 @@ const ARENA: &str = "FAULTS_ARENA";
 /// Two arenas at once would share two cores.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// Without and with a user namespace: who is not root needs one.
+/// Without and with a user namespace: a user other than root needs one.
 const WAYS: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
 
 /// What an arena is made of.
@@ -117,7 +117,7 @@ pub fn tool(program: &str, args: &[&str]) {
     tool_with(program, args, "");
 }
 
-/// Likewise, with something to read.
+/// Runs a tool that must succeed, with text on its standard input.
 pub fn tool_with(program: &str, args: &[&str], input: &str) {
     let mut command = without_settings(Command::new(program));
     command

@@ -57,7 +57,7 @@ pub struct Client {
     addresses: Vec<SocketAddr>,
     home: usize,
     at: usize,
-    /// Whom it asked last.
+    /// The node that the client asked last.
     tried: usize,
     /// Sent first over every connection.
     greeting: Option<Vec<String>>,

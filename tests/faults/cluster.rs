@@ -19,7 +19,8 @@ pub const HEALED_WITHIN: Duration = Duration::from_secs(180);
 /// In which only owners count, and keys behave as on one Redis.
 pub const STRICT_DATABASE: &str = "1";
 
-/// Keys by which nodes say who coordinates what: so many that each node has some, whatever its weight.
+/// How many keys are probed for their coordinator: enough that each node has some, whatever its
+/// weight.
 const PROBES: usize = 200;
 
 /// How long one answer may take when nothing is broken.
@@ -74,7 +75,7 @@ impl Cluster {
                 sleep(Duration::from_millis(20));
             }
         }
-        // From now on whoever returns may find any of the others.
+        // From now on a restarted node may join through any of the others.
         for node in &mut nodes {
             let others = (0..count)
                 .filter(|other| *other != node.number && (node.number == 0 || *other > 0));
@@ -91,7 +92,8 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// Waits until every node sees all nodes alive, and all agree on who coordinates what and that everyone takes part.
+    /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
+    /// some keys.
     pub fn wait_until_whole(&self) -> Result<Duration, String> {
         let began = Instant::now();
         loop {

@@ -31,13 +31,13 @@ const CUT_FROM: u64 = ADDITIONS * 3 / 10;
 const CUT_UNTIL: u64 = ADDITIONS * 7 / 10;
 /// What Riak acknowledged, of a hundred, where it lost nothing.
 const RIAK: f64 = 97.4;
-/// Who is on the smaller side.
+/// The nodes on the smaller side of the cut.
 const FEW: [usize; 2] = [0, 1];
 
 /// How a client adds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// GET, SET: who writes last wins.
+    /// GET, SET: the last write wins.
     Lww,
     /// DYNAMO.GET, union, DYNAMO.PUT with the context.
     Siblings,

@@ -27,7 +27,7 @@ const QUEUES: u64 = 3;
 /// About how long a client rests between commands.
 const PACE_MS: u64 = 40;
 
-/// Locks are left behind when it is not known who has them.
+/// The lock in use. A lock whose holder is unknown is abandoned for the next.
 static LOCK: AtomicU64 = AtomicU64::new(0);
 
 /// A client at work.
@@ -239,7 +239,8 @@ impl Worker {
         handed.unwrap_or_else(|twice| self.client.book.violation(twice));
     }
 
-    /// Takes a lock, holds it for a moment, gives it back. Whoever does not know what happened leaves it behind for good.
+    /// Takes a lock, holds it briefly and releases it. After an unknown outcome the lock is
+    /// abandoned for good.
     fn lock(&mut self) {
         let lock = LOCK.load(Ordering::SeqCst);
         let (key, who) = (format!("k{lock}"), self.client.number.to_string());

@@ -51,7 +51,7 @@ pub struct Logbook {
     violations: Mutex<Vec<String>>,
     /// A line for every command and every fault.
     lines: Mutex<BufWriter<File>>,
-    /// Who certainly holds a lock now.
+    /// The client that certainly holds each lock now.
     holders: Mutex<BTreeMap<u64, usize>>,
     handed_out: Mutex<HandedOut>,
     began: Instant,
@@ -167,7 +167,7 @@ impl Logbook {
         self.violations.lock().unwrap().push(what);
     }
 
-    /// Writes a line for whoever wants to know what happened.
+    /// Writes a line with the time to the run's log.
     pub fn line(&self, line: std::fmt::Arguments) {
         let at = self.began.elapsed().as_secs_f64();
         let _ = writeln!(self.lines.lock().unwrap(), "{at:>9.3} {line}");
@@ -224,7 +224,7 @@ impl Logbook {
         }
     }
 
-    /// It is about to give it back.
+    /// Records that a lock is about to be released.
     pub fn unlocks(&self, lock: u64) {
         self.holders.lock().unwrap().remove(&lock);
     }

@@ -36,7 +36,7 @@ const LONG: f64 = 0.25;
 const LONG_RAGE_MS: (u64, u64) = (60_000, 120_000);
 /// In every such round all keys are looked at, in others those of this round and the last.
 const ALL_KEYS_EVERY: u64 = 5;
-/// How long somebody may look after a command of unknown outcome.
+/// How long a command of unknown outcome may still take effect.
 const UNKNOWN_FOR: Duration = Duration::from_secs(15);
 /// Commands of which one in a thousand is no chance: a soak has as many.
 const MANY: u64 = 10_000;

@@ -123,7 +123,7 @@ pub struct Nemesis {
     forgot: bool,
     /// Cuts and pauses may last for more than a minute.
     long: bool,
-    /// Who was told to leave since layouts last rested.
+    /// The node that was told to leave since layouts last rested.
     leaver: Option<usize>,
     pub counts: BTreeMap<Fault, u64>,
     /// Nodes that wanted a restart after their disk had been full.
@@ -151,7 +151,7 @@ impl Nemesis {
         self.long = long;
     }
 
-    /// Lets things go wrong for a while. Some of it still is, afterwards.
+    /// Injects faults for a while. Some are still active afterwards.
     pub fn rage(&mut self, cluster: &mut Cluster, time: Duration) {
         let end = Instant::now() + time;
         let mut next = Instant::now() + self.span(200, 1_500);
@@ -180,7 +180,7 @@ impl Nemesis {
         healed.map(|_| began.elapsed())
     }
 
-    /// Until no change of layout is on its way, and whoever left is a member again.
+    /// Waits until no layout change is under way, and the node that left is a member again.
     fn let_layouts_rest(&mut self, cluster: &mut Cluster) -> Result<(), String> {
         let began = Instant::now();
         while let Err(why) = cluster.layouts_rest() {

@@ -21,7 +21,7 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Where Debian has it, by architecture.
 const FAKETIME: [&str; 3] = ["x86_64-linux-gnu", "aarch64-linux-gnu", ""];
 
-/// A node's place and words. It runs or not.
+/// A node's directory and arguments, and its process while it runs.
 pub struct Node {
     pub number: usize,
     pub name: String,
@@ -131,8 +131,8 @@ impl Node {
             .and_then(|child| child.try_wait().unwrap())
     }
 
-    /// Whether its last life ended before it served, since its disk was full: one line says so, and who supervises it
-    /// starts it again. Once it serves it must outlive that.
+    /// Whether its last life ended before it served, since its disk was full: one line says so, and
+    /// its supervisor starts it again. Once it serves it must outlive that.
     pub fn found_no_room_to_start(&self) -> bool {
         let log = self.log();
         let life = log.rsplit("---- started").next().unwrap_or_default();
@@ -269,7 +269,7 @@ impl Node {
         }
     }
 
-    /// All that it has said, over all its lives.
+    /// The node's log, across all restarts.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }

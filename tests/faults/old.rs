@@ -19,14 +19,14 @@ const SIZES: [u64; 8] = [3, 3, 40, 40, 700, 700, 6_000, 20_000];
 const AT_ONCE: u64 = 500;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is known of one of them.
+/// The members known to be in a collection, and known to be gone.
 #[derive(Default)]
 struct Known {
     there: BTreeSet<u64>,
     gone: BTreeSet<u64>,
 }
 
-/// See the module.
+/// The long-lived collections, with what each should hold.
 pub struct Old {
     known: Mutex<BTreeMap<usize, Known>>,
     book: Arc<Logbook>,
@@ -42,7 +42,7 @@ fn key(at: usize) -> String {
 }
 
 impl Old {
-    /// Makes them.
+    /// Fills the collections, before any fault.
     pub fn begin(cluster: &Cluster, book: &Arc<Logbook>) -> Arc<Old> {
         let mut wire = cluster.nodes[0].wire(TIMEOUT).unwrap();
         let mut known = BTreeMap::new();
@@ -74,7 +74,7 @@ impl Old {
         let mut next = 1_000_000;
         while self.book.phase() != Phase::End {
             sleep(Duration::from_millis(20));
-            // Whoever looks at them waits for the last change.
+            // The check takes this lock too, and so waits for the last change.
             let mut known = self.known.lock().unwrap();
             if self.book.phase() != Phase::Work {
                 continue;

@@ -74,7 +74,8 @@ fn pings(net: &Net) -> Vec<((usize, usize), bool)> {
         ((from, to), command.spawn().unwrap())
     };
     let running: Vec<_> = ways.map(ping).collect();
-    // Nobody listens, so whoever is reached refuses at once, with code 1; who is not runs out of time, with code 124.
+    // Nothing listens, so a reachable node refuses at once (code 1), and an unreachable one times
+    // out (code 124).
     running
         .into_iter()
         .map(|(way, mut child)| (way, child.wait().unwrap().code() == Some(1)))

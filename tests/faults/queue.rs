@@ -1,4 +1,5 @@
-//! What is handed out once: numbers of counters and words of queues under strict quorums, whoever asks at which node.
+//! What is handed out once: numbers of counters and words of queues under strict quorums, no matter
+//! which client asks at which node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

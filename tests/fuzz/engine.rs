@@ -1,4 +1,4 @@
-//! What makes inputs up, and watches what becomes of them.
+//! The fuzzer's engine: generates inputs and watches their outcomes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -158,7 +158,7 @@ fn number(variable: &str) -> Option<u64> {
         .map(|text| text.parse().unwrap())
 }
 
-/// What an outcome is known again by.
+/// The fingerprint of an outcome.
 pub fn outcome(parts: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     parts.hash(&mut hasher);

@@ -1,5 +1,4 @@
-//! What comes from elsewhere as bytes: frames and messages of nodes, steps of a handshake with whoever dialled, contexts
-//! that clients give back.
+//! Untrusted bytes: peers' frames, messages and handshakes, and contexts that clients send back.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::Decoded;

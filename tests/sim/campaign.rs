@@ -55,7 +55,7 @@ pub fn run_all(seeds: std::ops::Range<u64>, collections: bool) -> Summary {
     run_all_as(seeds, &choice(collections))
 }
 
-/// The same with another choice.
+/// Runs all of `seeds` with `choice`, one runtime per thread, and prints those that fail.
 pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
     let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Summary::default()));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);

@@ -1,5 +1,5 @@
-//! What gates the service does not wait for what does not: a coordinator that takes over catches up soon, however many
-//! partitions it has to compare, and however slowly repairs go on.
+//! Catch-up does not wait for background repair: a coordinator that takes over catches up soon,
+//! however many partitions it has to compare, and however slowly repairs go on.
 
 use std::time::Duration;
 

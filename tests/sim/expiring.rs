@@ -52,7 +52,7 @@ async fn send(world: &World, at: usize, db: Db, words: &str) -> Reply {
     ask(world, at, db, &args).await.reply
 }
 
-/// How many keys are gone, at any node, although somebody was told that they stay.
+/// How many keys are gone, at any node, although a client was told that they stay.
 async fn ended(db: Db, how: Alone) -> usize {
     let mut config: SimConfig = config(3, 3, 16);
     config.options.strict = StrictDatabases::These(vec![1]);

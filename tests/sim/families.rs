@@ -69,7 +69,7 @@ fn clients_of_every_type_see_what_is_done_twice() {
     );
 }
 
-/// Of the others only who takes from a queue meanwhile is given it again.
+/// Only queues show this bug to clients: an element that was taken is handed out again.
 #[test]
 fn clients_of_queues_see_what_was_replaced_and_stays() {
     must_see(Plant::SupersededForgotten, "xy", &[3, 118]);

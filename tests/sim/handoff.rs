@@ -35,7 +35,7 @@ fn hints(world: &World) -> u64 {
         .sum()
 }
 
-/// Regions that somebody holds and does not own.
+/// Counts the regions that nodes hold without owning them.
 fn outside(world: &World) -> usize {
     let of = |at: usize| {
         let node = node(world, at);

@@ -69,7 +69,7 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
     for seed in 0..40 {
         simulate(async {
             let world = started(config(3, 3, 8), seed).await;
-            // Whoever has just begun may have forgotten.
+            // A node that has just started cannot rule out that it forgot a write.
             sleep(Duration::from_secs(10)).await;
             let (errors, lengths) = push_while_it_ends(&world, true, seed * 100).await;
             assert_eq!(
@@ -81,7 +81,7 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
         });
         simulate(async {
             let world = started(config(3, 3, 8), seed).await;
-            // Whoever has just begun may have forgotten.
+            // A node that has just started cannot rule out that it forgot a write.
             sleep(Duration::from_secs(10)).await;
             let (errors, lengths) = push_while_it_ends(&world, false, seed * 100).await;
             unknown += errors;

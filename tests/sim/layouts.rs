@@ -42,7 +42,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
     world.node(at).unwrap().0
 }
 
-/// Writes all keys anew through whoever is a member.
+/// Writes all keys again through the current members.
 async fn write(world: &World, round: usize) {
     write_through(world, &world.members(), round).await;
 }
@@ -403,7 +403,8 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
     });
 }
 
-/// Whether reads find what was written, whoever is asked, while a cluster of single owners grows over slow links.
+/// Whether reads find what was written, at any node, while a cluster of single owners grows over
+/// slow links.
 fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
     simulate(async {
         let config = SimConfig {

@@ -37,7 +37,7 @@ async fn three(seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
     three_of(seed, plant, 0).await
 }
 
-/// The same, of which so many run the program before this one.
+/// Like [`three`], but `earlier` of the nodes run the previous version.
 async fn three_of(seed: u64, plant: Option<Plant>, earlier: usize) -> (Arc<World>, Vec<usize>) {
     let mut config = config(3, 3, 1);
     config.earlier = earlier;

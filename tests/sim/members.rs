@@ -1,4 +1,4 @@
-//! Who is there: opinions of whole clusters on networks that lose, cut and stop, and decisions about members.
+//! Membership: failure detection on networks that lose, cut and stop, and decisions about members.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A cluster of one partition, for scenarios in which it matters who coordinates and who stands in.
+//! A cluster of one partition, for scenarios that depend on which node coordinates or stands in.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,8 +65,8 @@ impl Cluster {
             .reply
     }
 
-    /// The same until it is done: errors that say that nothing was done are the client's to try again, and a removal may be
-    /// tried again in any case.
+    /// Repeats a command until it is done: errors that say that nothing was done are the client's
+    /// to try again, and a removal may be tried again in any case.
     pub async fn insist(&self, place: usize, quorum: Quorum, words: &str) -> Reply {
         for _ in 0..200 {
             let reply = self.ask(place, quorum, words).await;

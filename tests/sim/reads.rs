@@ -14,7 +14,7 @@ use super::ranked::{Cluster, STRICT, bulk, starts_with};
 use super::scenarios::config;
 use super::simulate;
 
-/// Who reads has neither; one owner has the first, and another has replaced it.
+/// The reading node has neither write; one owner has the first, and another has replaced it.
 #[test]
 fn what_one_owner_has_replaced_another_does_not_bring_back() {
     for seed in 0..10 {
@@ -47,7 +47,7 @@ fn what_one_owner_has_replaced_another_does_not_bring_back() {
                     ..Delta::new(region)
                 }
             };
-            // The clock of whoever wrote the first was ahead: as one of two it would be the one that is shown.
+            // The first writer's clock was ahead, so as a sibling its value would be the one shown.
             let first = write(77, "first", Stamp::at(2_000), &[]);
             let second = write(78, "second", Stamp::at(1_000), &[Dot::new(ActorId(77), 1)]);
             for (place, delta) in [(1, &first), (2, &first), (2, &second)] {

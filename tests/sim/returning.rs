@@ -1,4 +1,5 @@
-//! Coordinators that return to others that are live: nobody is deposed who need not be, and no write is doubted for it.
+//! A coordinator that returns to a live cluster deposes no node needlessly, and puts no write in
+//! doubt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,7 @@ fn who_starts_again_deposes_nobody_before_it_has_seen_them() {
     for seed in 0..20 {
         simulate(async {
             let world = started(config(3, 3, 16), seed).await;
-            // Who was started first coordinated everything for a moment.
+            // The node that was started first coordinated everything for a moment.
             sleep(Duration::from_secs(5)).await;
             let before = terms_of_others(&world);
             assert!(before.iter().all(|(_, term)| *term != Term::NONE));
@@ -55,7 +56,7 @@ fn no_write_is_doubted_because_its_coordinator_returns() {
             world.crash(2, Crash::Kill);
             sleep(Duration::from_secs(5)).await;
             world.start(2);
-            // Somebody writes at any moment until it coordinates again, and a while longer.
+            // A client writes at any moment until it coordinates again, and a while longer.
             let writing = keys.iter().enumerate().map(|(at, key)| {
                 let world = world.clone();
                 async move {

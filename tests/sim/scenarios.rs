@@ -1,4 +1,4 @@
-//! What seeds found, each as a story of its own.
+//! Bugs that seeds found, each as a scenario of its own.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,13 +66,13 @@ pub async fn started(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, None).await
 }
 
-/// The same where nodes do not hear whom others reach: as long as a link is broken there may be two coordinators. So it is for a
-/// moment when one breaks.
+/// Starts a cluster whose nodes do not hear which peers the others reach. There may then be two
+/// coordinators for as long as a link is broken; normally that lasts only a moment.
 pub async fn started_deaf(config: SimConfig, seed: u64) -> Arc<World> {
     started_with(config, seed, Some(Plant::OwnEyesOnly)).await
 }
 
-/// The same with a planted bug.
+/// Starts a cluster, with a planted bug if one is given, and waits until it is ready.
 pub async fn started_with(config: SimConfig, seed: u64, plant: Option<Plant>) -> Arc<World> {
     let world = World::new(config, Rng::new(seed), plant);
     world.start_all();
@@ -96,7 +96,7 @@ pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
     })
 }
 
-/// The same of which it is the coordinator, when all are there.
+/// Keys `k0`, `k1` … that node `at` coordinates when all nodes are up.
 pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> {
     let view = world.node(at).unwrap().0.coordinator.view.load_full();
     let (partitions, id) = (world.config.partitions, world.id(at));

@@ -85,8 +85,8 @@ fn a_slow_coordinator_that_was_deposed_while_it_slept_grants_no_second_lock() {
     }
 }
 
-/// The first owner is deposed while it deletes a lock: of what it tells, the third owner has all and says nothing back, and
-/// the second, who coordinates by then, gets it after it has granted the lock to another.
+/// The first owner is deposed while it deletes a lock. The third owner gets the delta but does not
+/// answer. The second, by then the coordinator, gets it after granting the lock to another client.
 async fn deposed_while_it_deletes(seed: u64, words: &'static str) -> (Cluster, Reply, Reply) {
     let mut config = config(3, 3, 1);
     config.options.peer_timeout = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Acknowledgements by zone: who lets a write count in two zones has it when one of them is lost.
+//! Acknowledgements by zone: a write that two zones acknowledged survives the loss of one.
 
 use std::sync::Arc;
 use std::time::Duration;
