@@ -150,7 +150,9 @@ impl Node {
     fn start(words: &[String]) -> Node {
         let binary =
             std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
-        let (home, port, peer_port) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+        let home = tempfile::tempdir().unwrap();
+        let port = free_port();
+        let peer_port = free_port();
         let mut command = Command::new(binary);
         command.args([
             "--port",
@@ -423,7 +425,10 @@ fn read_whole(node: &Node, size: u64) -> String {
     let began = Instant::now();
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     stream.write_all(&request(&["SMEMBERS", "whole"])).unwrap();
-    let (mut buffer, mut bytes, mut first, mut lines) = (vec![0; 1 << 16], 0, None, 0);
+    let mut buffer = vec![0; 1 << 16];
+    let mut bytes = 0;
+    let mut first = None;
+    let mut lines = 0;
     // A line for the whole, and two for each member.
     while lines < 1 + 2 * size {
         let read = stream.read(&mut buffer).unwrap();

@@ -178,7 +178,8 @@ fn large() {
         members.push(member(100));
         let (next, more) = timed(&members, Some(&first));
         members.pop();
-        let (moved, least) = (first.moves(&next).len(), next.least_moves(&first));
+        let moved = first.moves(&next).len();
+        let least = next.least_moves(&first);
         println!(
             "- Q = {parts}: planned in {fresh:.2} s; one more in {more:.2} s, {moved} moved, {least} at least"
         );

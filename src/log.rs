@@ -211,7 +211,8 @@ where
         let mut text = Text::default();
         event.record(&mut text);
         let said = format!("{}{}", text.message, text.fields).replace('"', "'");
-        let (pid, time) = (std::process::id(), timestamp(since));
+        let pid = std::process::id();
+        let time = timestamp(since);
         writeln!(
             line,
             "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{said}\""
@@ -261,7 +262,9 @@ fn timestamp(since: Duration) -> String {
     let seconds = since.as_secs();
     let (year, month, day) = civil(seconds / 86_400);
     let month = MONTHS.get(month.saturating_sub(1)).copied().unwrap_or("?");
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!(
         "{day:02} {month} {year:04} {hour:02}:{minute:02}:{second:02}.{:03}",
         since.subsec_millis()

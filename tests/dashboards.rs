@@ -97,7 +97,8 @@ fn selectors(expr: &str) -> Vec<Selector<'_>> {
         "group_left",
         "group_right",
     ];
-    let (mut found, mut rest) = (Vec::new(), expr);
+    let mut found = Vec::new();
+    let mut rest = expr;
     while let Some(start) = rest.find(|c: char| c.is_ascii_alphanumeric() || c == '_' || c == '{') {
         let from = &rest[start..];
         let (name, after) = from.split_at(

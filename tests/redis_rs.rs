@@ -139,11 +139,9 @@ impl Nodes {
     }
 
     fn start(count: u16, words: impl FnOnce(&mut Command) -> &mut Command) -> Nodes {
-        let (base, modes, dir) = (
-            free_ports(count),
-            free_ports(count),
-            tempfile::tempdir().unwrap(),
-        );
+        let base = free_ports(count);
+        let modes = free_ports(count);
+        let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
         if count > 1 {
             command.args([
@@ -535,7 +533,9 @@ fn a_cluster_client_goes_on_when_a_node_dies() {
         .unwrap()
         .get_connection()
         .unwrap();
-    let (mut seen, began, mut killed) = (Seen::nothing(&nodes), Instant::now(), false);
+    let mut seen = Seen::nothing(&nodes);
+    let began = Instant::now();
+    let mut killed = false;
     for n in 0.. {
         if !killed && began.elapsed() > BEFORE {
             nodes.kill(2);
@@ -588,7 +588,9 @@ async fn an_asynchronous_cluster_client_goes_on_when_a_node_dies() {
     let nodes = Nodes::three();
     let client = redis::cluster::ClusterClient::new(nodes.cluster()).unwrap();
     let mut connection = client.get_async_connection().await.unwrap();
-    let (mut seen, began, mut killed) = (Seen::nothing(&nodes), Instant::now(), false);
+    let mut seen = Seen::nothing(&nodes);
+    let began = Instant::now();
+    let mut killed = false;
     for n in 0.. {
         if !killed && began.elapsed() > BEFORE {
             nodes.kill(2);

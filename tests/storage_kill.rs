@@ -165,7 +165,8 @@ const COUNT: &[u8] = b"count";
 #[test]
 fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut rng, mut batches) = (Rng::new(11), 0);
+    let mut rng = Rng::new(11);
+    let mut batches = 0;
     for round in 0..8 {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command

@@ -272,10 +272,13 @@ pub fn key_of(at: u64) -> Vec<u8> {
 
 /// Writes a value under every one of these keys, at the nodes with these ports.
 pub async fn fill(keys: impl Iterator<Item = u64>, value: &[u8], ports: &[u16]) {
-    let (keys, written) = (keys.collect::<Vec<u64>>(), Arc::new(AtomicU64::new(0)));
+    let keys = keys.collect::<Vec<u64>>();
+    let written = Arc::new(AtomicU64::new(0));
     let workers = LOADERS * ports.len();
     let tasks = (0..workers).map(|worker| {
-        let (port, value, written) = (ports[worker % ports.len()], value.to_vec(), written.clone());
+        let port = ports[worker % ports.len()];
+        let value = value.to_vec();
+        let written = written.clone();
         let mine: Vec<u64> = keys.iter().copied().skip(worker).step_by(workers).collect();
         tokio::spawn(async move {
             let mut wire = Wire::open(port).await.unwrap();

@@ -40,15 +40,14 @@ async fn measure(options: &Options, throttle: &str) {
     let mut cluster = Cluster::start(&["--background-throttle", throttle]).await;
     let ports: Vec<u16> = cluster.ports.iter().map(|ports| ports[0]).collect();
     fill(0..options.rows, &vec![b'x'; options.bytes], &ports).await;
-    let (mut with, mut without) = (Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut without = Vec::new();
     for _ in 0..options.rounds {
         let (during, took) = repair(&mut cluster, options).await;
         show(throttle, "with repair", &during, took);
         sleep(Duration::from_secs(3)).await;
-        let (calm, seconds) = (
-            Load::begin(options, &cluster.ports),
-            Duration::from_secs(options.seconds),
-        );
+        let calm = Load::begin(options, &cluster.ports);
+        let seconds = Duration::from_secs(options.seconds);
         sleep(seconds).await;
         let calm = calm.end().await;
         show("", "without", &calm, seconds);
@@ -63,7 +62,8 @@ async fn repair(cluster: &mut Cluster, options: &Options) -> (Seen, Duration) {
     cluster.kill(2, true);
     sleep(Duration::from_secs(4)).await;
     cluster.start_node(2).await;
-    let (load, began) = (Load::begin(options, &cluster.ports), Instant::now());
+    let load = Load::begin(options, &cluster.ports);
+    let began = Instant::now();
     let watched = watch(cluster.ports[2][0], options.rows);
     until_whole(cluster).await;
     let took = began.elapsed();

@@ -131,7 +131,8 @@ async fn diverge(cluster: &Cluster, keys: &[u64], bytes: usize) -> Counted {
 /// Bytes that move in a second while nothing differs.
 async fn idle_bytes(cluster: &Cluster) -> f64 {
     let sent = || Counted::of(cluster, &[0, 1, 2]).sent;
-    let (before, began) = (sent(), Instant::now());
+    let before = sent();
+    let began = Instant::now();
     sleep(Duration::from_secs(20)).await;
     (sent() - before) / began.elapsed().as_secs_f64()
 }
@@ -146,7 +147,9 @@ async fn bytes_of_a_look(cluster: &Cluster, keys: &[u64]) -> f64 {
 /// Waits until all three hold the very same versions of every key; answers how long that took, and how many keys were
 /// looked at.
 async fn until_equal(cluster: &Cluster, keys: &[u64]) -> (Duration, usize) {
-    let (began, mut left, mut looks) = (Instant::now(), keys, 0);
+    let began = Instant::now();
+    let mut left = keys;
+    let mut looks = 0;
     loop {
         let equal = equal_ones(cluster.ports[0][0], left, &mut looks);
         left = &left[equal..];

@@ -37,10 +37,8 @@ pub struct Seen {
 
 impl Load {
     pub fn begin(options: &Options, ports: &[[u16; 3]]) -> Load {
-        let (stop, seen) = (
-            Arc::new(AtomicBool::new(false)),
-            Arc::new(Mutex::new(Seen::default())),
-        );
+        let stop = Arc::new(AtomicBool::new(false));
+        let seen = Arc::new(Mutex::new(Seen::default()));
         let connections = CONNECTIONS * ports.len() as u64;
         let pause = Duration::from_nanos(1_000_000_000 * connections / options.rate);
         let tasks = (0..connections).map(|at| {
@@ -93,7 +91,8 @@ async fn connection(
     } = Wire::open(port).await.unwrap();
     let (sent, mut due) = tokio::sync::mpsc::unbounded_channel::<Instant>();
     let sending = async move {
-        let (mut rng, value) = (Rng::new(number + 1), vec![b'y'; options.bytes]);
+        let mut rng = Rng::new(number + 1);
+        let value = vec![b'y'; options.bytes];
         let mut at = Instant::now() + offset;
         while !stop.load(Ordering::Relaxed) {
             sleep(at.saturating_duration_since(Instant::now())).await;

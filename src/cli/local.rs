@@ -352,7 +352,8 @@ impl<'p> Cluster<'p> {
     fn start(plan: &'p Plan, program: &'p [String], output: Output) -> Result<Cluster<'p>, String> {
         let (died, deaths) = unbounded_channel();
         let kill = watch::Sender::new(false);
-        let (lifelines, readers) = (Vec::new(), Vec::new());
+        let lifelines = Vec::new();
+        let readers = Vec::new();
         let mut cluster = Cluster {
             plan,
             program,

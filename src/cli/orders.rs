@@ -291,7 +291,8 @@ impl Order {
 
     /// Waits until a change is over, and tells people how it gets on. On a terminal that is one line.
     async fn follow(&self, client: &mut NodeClient) -> io::Result<()> {
-        let (live, mut last) = (io::stderr().is_terminal(), String::new());
+        let live = io::stderr().is_terminal();
+        let mut last = String::new();
         loop {
             let transfers = client.ask(&["DYNAMO.TRANSFERS"])?;
             let now = progress(&transfers);
@@ -352,10 +353,8 @@ fn without_part(layout: &Reply) -> Vec<String> {
 /// How far a change has come; none if there is none.
 fn progress(transfers: &Reply) -> Option<String> {
     let change = field(transfers, "change");
-    let (done, all) = (
-        int(field(change, "done"))?,
-        int(field(change, "partitions"))?,
-    );
+    let done = int(field(change, "done"))?;
+    let all = int(field(change, "partitions"))?;
     let filled = (BAR as i64 * done / all.max(1)) as usize;
     let left: i64 = items(field(transfers, "nodes"))
         .iter()
@@ -386,7 +385,8 @@ fn readable(reply: &Reply) -> String {
             other => format!("{}\n", text(other)),
         };
     };
-    let (mut facts, mut parts) = (Vec::new(), String::new());
+    let mut facts = Vec::new();
+    let mut parts = String::new();
     for (name, value) in pairs {
         match value {
             Reply::Array(all) if all.iter().any(|one| matches!(one, Reply::Map(_))) => {

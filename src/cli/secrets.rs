@@ -20,7 +20,8 @@ pub fn conceal(words: &[String]) -> (Vec<String>, Vec<(String, String)>) {
     };
     let mut shown = words.to_vec();
     let mut variables = Vec::new();
-    let (mut flag, mut before) = ("", "");
+    let mut flag = "";
+    let mut before = "";
     for (at, word) in words.iter().enumerate() {
         if word.starts_with("--") {
             flag = word.split([' ', '=']).next().unwrap_or_default();

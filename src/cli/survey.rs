@@ -70,7 +70,8 @@ impl Survey {
     /// # Errors
     /// The first node does not answer.
     pub async fn make(entrance: &Entrance) -> io::Result<Survey> {
-        let (at, first) = (Instant::now(), entrance.clone());
+        let at = Instant::now();
+        let first = entrance.clone();
         let members = spawn_blocking(move || connect(&first)?.ask(&["DYNAMO.NODES"])).await??;
         let asked = items(&members).iter().map(SurveyedNode::of).map(|node| {
             let entrance = entrance.at(&node);
@@ -109,10 +110,8 @@ pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
 fn ask(entrance: &Entrance) -> io::Result<Own> {
     let mut client = NodeClient::connect(entrance, TIMEOUT)?;
     let info = client.ask(&["INFO", "everything"])?;
-    let (settings, members) = (
-        client.ask(&["CONFIG", "GET", SETTINGS])?,
-        client.ask(&["DYNAMO.NODES"])?,
-    );
+    let settings = client.ask(&["CONFIG", "GET", SETTINGS])?;
+    let members = client.ask(&["DYNAMO.NODES"])?;
     let hot = client.ask(&["DYNAMO.HOT"])?;
     let hot_keys = items(&hot).iter().map(|pair| match items(pair) {
         [key, Reply::Double(rate)] => (text(key), *rate),

@@ -68,7 +68,8 @@ async fn until_ended(mut keys: impl Iterator<Item = io::Result<Key>>) {
 
 /// Looks and draws again and again; ends only if the terminal fails.
 async fn watch(entrance: &Entrance, mut terminal: Terminal<impl Backend>) -> io::Result<()> {
-    let (mut screen, mut next) = (Screen::default(), Instant::now());
+    let mut screen = Screen::default();
+    let mut next = Instant::now();
     loop {
         terminal.draw(|frame| draw(frame, &screen))?;
         sleep_until(next).await;
@@ -264,7 +265,8 @@ mod tests {
     fn two_looks_make_rates_and_a_node_that_is_away_is_seen() {
         let mut screen = Screen::default();
         assert!(drawn(&screen).contains("asking"));
-        let (mut first, mut second) = (cluster(), cluster());
+        let mut first = cluster();
+        let mut second = cluster();
         second.at = first.at + Duration::from_secs(2);
         for (survey, count) in [(&mut first, "10"), (&mut second, "30")] {
             survey.nodes[0]

@@ -180,11 +180,9 @@ impl Engine {
     fn new() -> mlua::Result<Engine> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        let (json, watch, protocol) = (
-            Json::default(),
-            Rc::<Watch>::default(),
-            Rc::<Cell<Protocol>>::default(),
-        );
+        let json = Json::default();
+        let watch = Rc::<Watch>::default();
+        let protocol = Rc::<Cell<Protocol>>::default();
         let native = native(&lua, &json, &watch, &protocol)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (launch, load_library): (Function, Function) = prelude.call(&native)?;
@@ -349,10 +347,8 @@ impl Engine {
             [marker, count, Value::Table(list)] if is(marker, &self.many) => {
                 // One after the other: there may not be room for references to all of them either.
                 let given = |at: usize| list.raw_get(at).unwrap_or(Value::Nil);
-                let (asks, count) = (
-                    is(&given(1), &self.native),
-                    number(count).unwrap_or(0.0) as usize,
-                );
+                let asks = is(&given(1), &self.native);
+                let count = number(count).unwrap_or(0.0) as usize;
                 (asks, arguments((1 + usize::from(asks)..=count).map(given)))
             }
             _ => {
@@ -437,11 +433,9 @@ fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
         };
         return format!("ERR Error running script {}, {said}", name(run)).into();
     };
-    let (mut said, source, line) = (
-        text(table, "err"),
-        text(table, "source"),
-        text(table, "line"),
-    );
+    let mut said = text(table, "err");
+    let source = text(table, "source");
+    let line = text(table, "line");
     if !source.is_empty() && !line.is_empty() {
         said.extend(format!(" script: {}, on ", name(run)).bytes());
         said.extend([source, b":".to_vec(), line, b".".to_vec()].concat());

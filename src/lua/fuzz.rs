@@ -168,10 +168,8 @@ impl ScriptHost for Inputs {
 fn text_and_format(rng: &mut Rng) -> Reply {
     let mut text = rng.pick(TEXTS).unwrap().to_vec();
     for _ in 0..rng.below(4) {
-        let (at, other) = (
-            rng.below(text.len() as u64 + 1) as usize,
-            rng.pick(TEXTS).unwrap(),
-        );
+        let at = rng.below(text.len() as u64 + 1) as usize;
+        let other = rng.pick(TEXTS).unwrap();
         let from = rng.below(other.len() as u64) as usize;
         match rng.below(4) {
             0 => text.truncate(at),

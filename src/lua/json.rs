@@ -114,7 +114,9 @@ impl Json {
     fn settings_of_encoding(&self, lua: &Lua, table: &Table) -> mlua::Result<()> {
         let json = self.clone();
         library(lua, table, "encode_sparse_array", move |_, args| {
-            let (convert, ratio, safe) = (args.front(), args.get(1), args.get(2));
+            let convert = args.front();
+            let ratio = args.get(1);
+            let safe = args.get(2);
             if let Some(convert) = truth(convert, "encode_sparse_array")? {
                 json.set(|settings| settings.sparse_convert = convert);
             }
@@ -315,7 +317,8 @@ impl Writer {
 
     /// How many elements an array has; none for what is no array.
     fn length(&self, table: &Table) -> Result<Option<i64>, Failure> {
-        let (mut highest, mut count) = (0_i64, 0_i64);
+        let mut highest = 0_i64;
+        let mut count = 0_i64;
         for pair in table.pairs::<Value, Value>() {
             let at = match pair?.0 {
                 Value::Integer(at) => at as f64,

@@ -118,7 +118,8 @@ fn unpack_all(
     most: usize,
     too_many: &'static str,
 ) -> Result<(Vec<Value>, usize), Failure> {
-    let (mut reader, mut values) = (Reader { lua, text, at: 0 }, Vec::new());
+    let mut reader = Reader { lua, text, at: 0 };
+    let mut values = Vec::new();
     while reader.at < text.len() && values.len() < most {
         if values.len() >= MAX_RESULTS {
             return Err("too many results".into());
@@ -225,7 +226,9 @@ fn pack_length(
 }
 
 fn pack_table(table: &Table, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
-    let (mut count, mut highest, mut is_array) = (0_usize, 0_f64, true);
+    let mut count = 0_usize;
+    let mut highest = 0_f64;
+    let mut is_array = true;
     for pair in table.pairs::<Value, Value>() {
         let at = match pair?.0 {
             Value::Integer(at) => at as f64,

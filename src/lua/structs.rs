@@ -56,7 +56,8 @@ impl Format<'_> {
     fn number(&mut self, otherwise: usize) -> Result<usize, Failure> {
         let digits = self.text.get(self.at..).unwrap_or_default();
         let digits = digits.iter().take_while(|byte| byte.is_ascii_digit());
-        let (mut value, mut count) = (0_usize, 0);
+        let mut value = 0_usize;
+        let mut count = 0;
         for digit in digits {
             value = value * 10 + usize::from(digit - b'0');
             count += 1;
@@ -145,7 +146,8 @@ pub(super) fn functions(lua: &Lua) -> mlua::Result<Table> {
     library(lua, &table, "size", |lua, args| {
         let text = string(lua, "size", &args, 0)?;
         let text = text.as_bytes();
-        let (mut format, mut position) = (Format::new(&text), 0_usize);
+        let mut format = Format::new(&text);
+        let mut position = 0_usize;
         while let Some((field, size, skipped)) = format.next("size", position)? {
             match field {
                 Field::Text => {
@@ -185,7 +187,9 @@ fn number(name: &str, args: &MultiValue, at: usize) -> Result<f64, Failure> {
 fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     let text = string(lua, "pack", &args, 0)?;
     let text = text.as_bytes();
-    let (mut format, mut out, mut at) = (Format::new(&text), Vec::new(), 1);
+    let mut format = Format::new(&text);
+    let mut out = Vec::new();
+    let mut at = 1;
     while let Some((field, size, skipped)) = format.next("pack", out.len())? {
         if out.len().saturating_add(size) > MAX_TEXT {
             return Err("too much to pack".into());
@@ -236,10 +240,8 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
 
 fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     const SHORT: &str = "bad argument #2 to 'unpack' (data string too short)";
-    let (text, data) = (
-        string(lua, "unpack", &args, 0)?,
-        string(lua, "unpack", &args, 1)?,
-    );
+    let text = string(lua, "unpack", &args, 0)?;
+    let data = string(lua, "unpack", &args, 1)?;
     let (text, data) = (text.as_bytes(), data.as_bytes());
     let from = match args.get(2) {
         None | Some(Value::Nil) => 1.0,
@@ -249,7 +251,8 @@ fn unpack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
         return Err("bad argument #3 to 'unpack' (offset must be 1 or greater)".into());
     }
     let mut at = usize::try_from((from as i64).saturating_sub(1)).map_err(|_| SHORT)?;
-    let (mut format, mut values) = (Format::new(&text), Vec::new());
+    let mut format = Format::new(&text);
+    let mut values = Vec::new();
     while let Some((field, mut size, skipped)) = format.next("unpack", at)? {
         at = at.saturating_add(skipped);
         let mut taken = data.get(at..at.saturating_add(size)).ok_or(SHORT)?;

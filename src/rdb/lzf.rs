@@ -50,7 +50,8 @@ impl Decoder {
 
     /// Appends one run of literals or one back reference.
     fn step(&mut self, input: &mut impl Read, out: &mut Vec<u8>) -> Result<(), RdbError> {
-        let (control, end) = (self.byte(input)?, out.len());
+        let control = self.byte(input)?;
+        let end = out.len();
         if control < 32 {
             out.resize(end + control + 1, 0);
             return self.fill(input, &mut out[end..]);

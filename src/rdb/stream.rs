@@ -104,7 +104,8 @@ impl Stream {
     }
 
     fn state(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
-        let (length, last_id) = (input.length()?, read_id(input)?);
+        let length = input.length()?;
+        let last_id = read_id(input)?;
         if length != self.entries || last_id < self.highest {
             return Err(DAMAGED);
         }
@@ -125,7 +126,8 @@ impl Stream {
 
     fn group(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
         self.groups -= 1;
-        let (name, last_id) = (input.string()?, read_id(input)?);
+        let name = input.string()?;
+        let last_id = read_id(input)?;
         let entries_read = if self.revision >= 2 {
             Some(input.length()?)
         } else {
@@ -154,7 +156,8 @@ impl Stream {
 
     fn consumer(&mut self, input: &mut Input<impl Read>, left: u64) -> Result<Item, RdbError> {
         self.stage = Stage::Consumers { left: left - 1 };
-        let (name, seen) = (input.string()?, input.time()?.unwrap_or(0));
+        let name = input.string()?;
+        let seen = input.time()?.unwrap_or(0);
         let active = if self.revision >= 3 {
             input.time()?
         } else {

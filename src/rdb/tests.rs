@@ -5,7 +5,8 @@ use super::*;
 /// The keys of a snapshot without a checksum, with their items.
 fn read(body: &[u8]) -> Result<Vec<(SnapshotKey, Vec<Item>)>, RdbError> {
     let file = [b"REDIS0004", body, b"\xff"].concat();
-    let (mut reader, mut keys) = (SnapshotReader::open(&file[..])?, Vec::new());
+    let mut reader = SnapshotReader::open(&file[..])?;
+    let mut keys = Vec::new();
     while let Some(record) = reader.next_record()? {
         if let SnapshotRecord::Key(key) = record {
             keys.push((

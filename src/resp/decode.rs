@@ -426,8 +426,9 @@ mod tests {
         wire: &[u8],
         size: usize,
     ) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
-        let (mut decoder, mut buffer, mut requests) =
-            (Decoder::new(limits), BytesMut::new(), Vec::new());
+        let mut decoder = Decoder::new(limits);
+        let mut buffer = BytesMut::new();
+        let mut requests = Vec::new();
         for piece in wire.chunks(size) {
             buffer.extend_from_slice(piece);
             loop {
@@ -635,10 +636,8 @@ mod tests {
 
     #[test]
     fn a_half_received_request_is_held_and_counted() {
-        let (mut decoder, mut buffer) = (
-            Decoder::new(Limits::default()),
-            BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe"),
-        );
+        let mut decoder = Decoder::new(Limits::default());
+        let mut buffer = BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe");
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
         assert_eq!(
             (decoder.held(), &buffer[..]),
@@ -654,7 +653,8 @@ mod tests {
 
     #[test]
     fn an_announced_bulk_gets_room_only_as_it_comes() {
-        let (mut decoder, mut buffer) = (Decoder::new(Limits::default()), BytesMut::new());
+        let mut decoder = Decoder::new(Limits::default());
+        let mut buffer = BytesMut::new();
         buffer.extend_from_slice(b"*1\r\n$500000000\r\n");
         while buffer.len() < 1 << 20 {
             assert_eq!(decoder.decode(&mut buffer), Ok(None));

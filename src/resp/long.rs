@@ -98,7 +98,8 @@ impl ReplyShape {
 }
 
 fn paired(items: Vec<Reply>) -> Vec<(Reply, Reply)> {
-    let (mut items, mut pairs) = (items.into_iter(), Vec::new());
+    let mut items = items.into_iter();
+    let mut pairs = Vec::new();
     while let (Some(one), Some(other)) = (items.next(), items.next()) {
         pairs.push((one, other));
     }

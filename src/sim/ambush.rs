@@ -178,7 +178,8 @@ impl Source {
         }
         self.rng.shuffle(&mut owners[1..]);
         let between = owners.split_off(2);
-        let (mut one, mut other) = (vec![owners[0]], vec![owners[1]]);
+        let mut one = vec![owners[0]];
+        let mut other = vec![owners[1]];
         for at in (0..self.world.len()).filter(|at| !owners.contains(at) && !between.contains(at)) {
             if self.rng.chance(0.5) {
                 one.push(at)

@@ -83,7 +83,9 @@ pub fn converged(world: &World) -> Result<(), String> {
 /// Checks that no node still holds a hint, or a row or clock of a region that it does not own.
 pub fn given_back(world: &World) -> Result<(), String> {
     for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
-        let (me, replica, view) = (node.me, node.replica(), node.coordinator.view.load_full());
+        let me = node.me;
+        let replica = node.replica();
+        let view = node.coordinator.view.load_full();
         let stored = |space| {
             replica
                 .store()
@@ -305,7 +307,8 @@ fn not_listed(
 
 /// All keys, as SCAN lists them.
 async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, String> {
-    let (mut cursor, mut found) = (Bytes::from_static(b"0"), BTreeSet::new());
+    let mut cursor = Bytes::from_static(b"0");
+    let mut found = BTreeSet::new();
     loop {
         let told = ask(world, at, db, &[b"SCAN", &cursor, b"COUNT", b"7"])
             .await
@@ -385,10 +388,8 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
         .partitions()
         .tokens(Partition(at))
         .ok_or("no such partition")?;
-    let (from, to) = (
-        RowKey::bound(db, tokens.start().raw()),
-        RowKey::bound(db, tokens.end().raw() + 1),
-    );
+    let from = RowKey::bound(db, tokens.start().raw());
+    let to = RowKey::bound(db, tokens.end().raw() + 1);
     let rows = replica
         .store()
         .range(Space::Data, &from, &to, usize::MAX)

@@ -145,7 +145,8 @@ impl SimClient {
                 .map(|arg| String::from_utf8_lossy(arg))
                 .collect::<Vec<_>>()
         };
-        let (number, now) = (self.number, self.world.net.now_ms());
+        let number = self.number;
+        let now = self.world.net.now_ms();
         tracing::trace!(
             "{now} ms: client {number} at node {at}, {db:?}: {:?}: {told:?}",
             words()

@@ -434,7 +434,8 @@ impl SimConfig {
             sick_disks,
             ..
         } = &self.faults;
-        let (sources, weather) = (crashes + cuts + pauses + ambushes, &self.faults.weather);
+        let sources = crashes + cuts + pauses + ambushes;
+        let weather = &self.faults.weather;
         // Disks take up to 100 ms now and then, and half of the timeout is for hearing others.
         let patient = self.options.peer_timeout >= Duration::from_millis(250);
         patient

@@ -15,7 +15,8 @@ use crate::resp::Reply;
 
 impl SimClient {
     pub(super) async fn on_fields(&mut self, key: SimKey) {
-        let (field, ms) = (self.value(), 20 + self.rng.below(400));
+        let field = self.value();
+        let ms = 20 + self.rng.below(400);
         match self.rng.below(16) {
             0..=6 => {
                 self.send(Db(0), &[b"HSET", &key, &field, b"1"], &key, |_| {
@@ -24,7 +25,8 @@ impl SimClient {
                 .await;
             }
             7..=8 => {
-                let (began, ms) = (self.history.lock().moment(), ms.to_string());
+                let began = self.history.lock().moment();
+                let ms = ms.to_string();
                 let set: [&[u8]; 8] = [
                     b"HSETEX",
                     &key,

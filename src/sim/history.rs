@@ -396,7 +396,8 @@ pub fn check_appends(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<
 
 /// Counters: all that was acknowledged counts once, what is unknown at most once, and what was taken is not there.
 pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
-    let (mut least, mut most) = (0i64, 0i64);
+    let mut least = 0i64;
+    let mut most = 0i64;
     for op in ops.iter().filter(|op| op.happened()) {
         let certain = op.is_acknowledged();
         match op.deed {
@@ -434,7 +435,8 @@ mod tests {
 
     #[test]
     fn what_a_command_tried_may_be_read_until_it_was_told_that_it_did_nothing() {
-        let (value, nothing) = (Bytes::from_static(b"a"), BTreeSet::new());
+        let value = Bytes::from_static(b"a");
+        let nothing = BTreeSet::new();
         let with = |read: (u64, u64)| {
             [
                 op(2, 5, Deed::Try(value.clone())),

@@ -36,10 +36,8 @@ impl Operators {
         if rng.chance(0.4) {
             return Operators::default();
         }
-        let (read, write) = (
-            usize::from(config.options.read_quorum),
-            usize::from(config.options.write_quorum),
-        );
+        let read = usize::from(config.options.read_quorum);
+        let write = usize::from(config.options.write_quorum);
         let fits = |owners: usize| {
             let meets = |sum: usize| (sum > owners) == (sum > config.owners());
             owners >= read.max(write) && meets(read + write) && meets(2 * write)
@@ -209,11 +207,16 @@ impl World {
             .filter(|id| latest.member(*id).is_none());
         let placeless: Vec<NodeId> = placeless.collect();
         let agrees = latest.hash() == other.membership().latest().hash();
-        let (changes, leaves) = (members.layouts.change().is_some(), node.is_leaving());
+        let changes = members.layouts.change().is_some();
+        let leaves = node.is_leaving();
         let rests = !changes && !leaves && agrees && gone.is_empty() && placeless.is_empty();
         (!rests).then(|| {
-            let (me, version, ready) = (node.me, latest.version(), node.is_ready());
-            let (waits, left, staged) = (members.waits_for(), members.left().len(), members.staged());
+            let me = node.me;
+            let version = latest.version();
+            let ready = node.is_ready();
+            let waits = members.waits_for();
+            let left = members.left().len();
+            let staged = members.staged();
             format!(
                 "{me}, ready {ready}, leaves {leaves}: layout {version}, agrees {agrees}, changes {changes}, waits for \
                  {waits:?} in {left} partitions; gone {gone:?}, placeless {placeless:?}, staged {staged:?}"
@@ -289,8 +292,10 @@ impl Source {
                 continue;
             }
             let staying = self.world.staying();
-            let (one, what) = (self.rng.pick(&staying).copied(), self.rng.below(10));
-            let (weight, other) = (self.rng.below(4) as u32, self.rng.pick(&replicas).copied());
+            let one = self.rng.pick(&staying).copied();
+            let what = self.rng.below(10);
+            let weight = self.rng.below(4) as u32;
+            let other = self.rng.pick(&replicas).copied();
             let (Some(one), true) = (one, acts) else {
                 continue;
             };

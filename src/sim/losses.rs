@@ -119,7 +119,8 @@ impl World {
 impl Known {
     fn of(replica: &Replica, region: Region) -> Option<Known> {
         let (snapshot, _) = replica.snapshot(region).ok()?;
-        let (mut seen, clear) = (snapshot.clock, snapshot.clear.unwrap_or_default());
+        let mut seen = snapshot.clock;
+        let clear = snapshot.clear.unwrap_or_default();
         let Partition(at) = region.partition;
         let tokens = replica.partitions().tokens(Partition(at))?;
         let bounds = (

@@ -247,7 +247,9 @@ impl Source {
         } = self.world.config.faults.weather;
         loop {
             let mut part = |worst: f64| worst * self.rng.below(101) as f64 / 100.0;
-            let (loss, duplication, reordering) = (part(loss), part(duplication), part(reordering));
+            let loss = part(loss);
+            let duplication = part(duplication);
+            let reordering = part(reordering);
             let delay_ms = 1 + self.rng.below(delay_ms);
             if self.acts() {
                 self.world.net.set_weather(Weather {

@@ -303,7 +303,8 @@ impl Net {
                 .sees_delta(self.now_ms(), node.replica().actor(), delta);
         }
         let (answer, answered) = oneshot::channel();
-        let (to, asked) = ((to, to_life), self.plant.map(|_| request.clone()));
+        let to = (to, to_life);
+        let asked = self.plant.map(|_| request.clone());
         let call = state.open(Call {
             from,
             to,

@@ -99,7 +99,8 @@ impl SimClient {
 
     /// Writes a string that ends soon, and before that has it stay.
     async fn prolong(&mut self) {
-        let (value, time) = (self.value(), 500 + self.rng.below(3_000));
+        let value = self.value();
+        let time = 500 + self.rng.below(3_000);
         let key: SimKey = [b"b", &value[..]].concat().into();
         let until = time.to_string();
         if self

@@ -267,7 +267,8 @@ impl Plant {
                 .map(Response::Row),
             (Plant::WaitBelievesAll, Request::Has { .. }) => Some(Response::Done),
             (Plant::NewOwnersUntold, Request::Apply { delta, .. }) => {
-                let (view, at) = (node.coordinator.view.load(), delta.region);
+                let view = node.coordinator.view.load();
+                let at = delta.region;
                 (view.holds(at) && !view.owns_region(at)).then_some(Response::Done)
             }
             (Plant::FormerOwnersForget, Request::Members(_)) => {
@@ -430,11 +431,9 @@ impl Plant {
             sick_disks,
             ..
         } = config.faults;
-        let (forgets, strict, sloppy) = (
-            config.forgets(),
-            config.all_strict(),
-            config.strict_clients == 0,
-        );
+        let forgets = config.forgets();
+        let strict = config.all_strict();
+        let sloppy = config.strict_clients == 0;
         let stands_in = config.nodes > config.owners();
         let first_has_fewer = config
             .second
@@ -564,7 +563,8 @@ impl Plant {
 
 /// What a node does by itself under [`Plant::ReapedUnasked`].
 pub async fn reap_unasked(node: Arc<Node>) {
-    let (coordinator, replica) = (&node.coordinator, node.replica());
+    let coordinator = &node.coordinator;
+    let replica = node.replica();
     loop {
         sleep(Duration::from_millis(100)).await;
         let NodeOptions {

@@ -139,7 +139,9 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     let ops = history.lock().counts();
     let refusals = history.lock().refusals().clone();
     let simulated = began.elapsed();
-    let (config, faults, named_faults) = (world.config.clone(), world.faults(), world.happened());
+    let config = world.config.clone();
+    let faults = world.faults();
+    let named_faults = world.happened();
     Report {
         seed,
         config,
@@ -279,10 +281,8 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             }
         }
         Some(b's' | b'f') => {
-            let (follow, meet) = (
-                config.all_follow(),
-                config.all_follow() && config.reads_meet(0),
-            );
+            let follow = config.all_follow();
+            let meet = config.all_follow() && config.reads_meet(0);
             check_plain(ops, &last, &world.oracle.lock(), meet)?;
             check_order(ops, &last, follow, meet)
         }

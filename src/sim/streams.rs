@@ -150,7 +150,8 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
                 wrote,
             } = ask(world, at, Db(0), args).await;
             let mut history = history.lock();
-            let (ended, deed) = (history.moment(), deliver(&entries_of(&reply)));
+            let ended = history.moment();
+            let deed = deliver(&entries_of(&reply));
             history.note(
                 &key,
                 Op {

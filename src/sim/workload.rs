@@ -229,8 +229,8 @@ impl SimClient {
     }
 
     async fn set_many(&mut self, key: SimKey, value: Bytes) {
-        let (other, also): (SimKey, _) =
-            (format!("s{}", self.world.config.keys).into(), self.value());
+        let other: SimKey = format!("s{}", self.world.config.keys).into();
+        let also = self.value();
         let began = self.history.lock().moment();
         // What is named twice is what was said last.
         let told = self
@@ -317,7 +317,8 @@ impl SimClient {
     /// Two keys that nobody else writes, between which a value moves.
     async fn on_moved_register(&mut self) {
         let [one, other] = ["a", "b"].map(|which| SimKey::from(format!("m{}{which}", self.number)));
-        let (value, began) = (self.value(), self.history.lock().moment());
+        let value = self.value();
+        let began = self.history.lock().moment();
         let (source, told, deed) = match self.rng.below(6) {
             0 => (
                 &one,

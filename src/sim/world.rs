@@ -510,12 +510,11 @@ impl World {
                 .partitions()
                 .iter()
                 .filter(|at| view.owns(*at) && !node.coordinator.is_caught_up(*at));
-            let (away, behind): (Vec<NodeId>, Vec<Partition>) = (away.collect(), behind.collect());
-            let (health, amnesiac, proven) = (
-                node.health(),
-                node.replica().is_amnesiac(),
-                node.replica().is_proven(),
-            );
+            let away: Vec<NodeId> = away.collect();
+            let behind: Vec<Partition> = behind.collect();
+            let health = node.health();
+            let amnesiac = node.replica().is_amnesiac();
+            let proven = node.replica().is_proven();
             let known = node.is_known_to_all();
             format!(
                 "\n    node {at}: {health:?}, amnesiac {amnesiac}, proven {proven}, known to all {known}, behind in \

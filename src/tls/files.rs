@@ -121,7 +121,8 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
         );
         return Err(wrong(&files.certificate, why));
     }
-    let (validity, now) = (leaf.tbs_certificate.validity, UnixTime::now().as_secs());
+    let validity = leaf.tbs_certificate.validity;
+    let now = UnixTime::now().as_secs();
     if validity.not_after.to_unix_duration().as_secs() < now {
         return Err(wrong(
             &files.certificate,

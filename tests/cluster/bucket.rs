@@ -123,7 +123,8 @@ fn a_bucket_is_restored_into_larger_and_smaller_clusters_while_a_client_writes()
         (1, "4", "restore nightly anew"),
     ] {
         let new = cluster(count, &bucket, &["--partitions", partitions]);
-        let (mut wire, mut written) = (new.nodes[count - 1].wire(), 0);
+        let mut wire = new.nodes[count - 1].wire();
+        let mut written = 0;
         wire.say("SET string:7 newer");
         std::thread::scope(|scope| {
             let restore = scope.spawn(|| succeeds(&new.nodes[0], line));
@@ -196,10 +197,8 @@ fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
     let cluster = cluster(1, &bucket, &["--loglevel", "debug"]);
     let node = &cluster.nodes[0];
     succeeds(node, "backup b");
-    let (good, made) = (
-        bucket.state().objects.clone(),
-        node.figure("redynamo_backup_last_success_time_seconds"),
-    );
+    let good = bucket.state().objects.clone();
+    let made = node.figure("redynamo_backup_last_success_time_seconds");
     fails(node, "backup s3://store/b", "backup-location");
     fails(node, "restore c", "there is no backup c in s3://store/shop");
 
@@ -261,7 +260,8 @@ fn a_backup_that_fails_says_why_and_leaves_the_earlier_one_of_its_name() {
 fn a_damaged_or_incomplete_backup_changes_nothing_unless_a_partial_restore_is_asked_for() {
     let bucket = Mock::start(None);
     let (old, new) = (cluster(3, &bucket, &[]), cluster(1, &bucket, &[]));
-    let (node, mut wire) = (&new.nodes[0], old.nodes[0].wire());
+    let node = &new.nodes[0];
+    let mut wire = old.nodes[0].wire();
     for key in 0..50 {
         assert_eq!(
             wire.say(&format!("DYNAMO.WITH W 3 SET key:{key} {key}")),
@@ -317,7 +317,8 @@ fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeate
     succeeds(&old.nodes[0], "backup b");
     for line in ["restore b", "restore b anew"] {
         let new = cluster(1, &bucket, &[]);
-        let (mut wire, mut reads) = (new.nodes[0].wire(), 0);
+        let mut wire = new.nodes[0].wire();
+        let mut reads = 0;
         // The verification is the first to read the second range.
         bucket.intercept(move |request| {
             reads += usize::from(request.range?.0 > 0);
@@ -336,7 +337,8 @@ fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeate
 
 #[test]
 fn the_certificate_of_a_bucket_is_verified() {
-    let (own, other) = (Certificates::new(), Certificates::new());
+    let own = Certificates::new();
+    let other = Certificates::new();
     let chain = vec![CertificateDer::from_pem_file(own.path("node.crt")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(own.path("node.key")).unwrap();
     #[allow(deprecated, reason = "ring is the only provider that is built")]

@@ -29,7 +29,8 @@ fn a_node_that_waits_to_join_tells_its_clients_and_serves_them_as_soon_as_it_has
         .words
         .extend(["--cluster-port".to_owned(), mode.to_string()]);
     second.start().wait_until_it_says("Not joined yet");
-    let (mut plain, mut clustered) = (second.wire(), Wire::to(mode));
+    let mut plain = second.wire();
+    let mut clustered = Wire::to(mode);
     for wire in [&mut plain, &mut clustered] {
         assert_eq!(wire.say("HELLO 3").field("server"), &"redis".into());
         for line in ["PING", "GET k", "SET k v", "CLUSTER SLOTS", "DBSIZE"] {

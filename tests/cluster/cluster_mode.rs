@@ -114,7 +114,8 @@ fn each_node_in_cluster_mode_has_its_own_keys_and_takes_all() {
     keys.iter()
         .for_each(|key| assert_eq!(plain.say(&format!("SET {key} v")), "OK".into()));
     let view = slots(&mut Wire::to(mode_of(&cluster.nodes[0])));
-    let (mut sum, mut scanned) = (0, BTreeSet::new());
+    let mut sum = 0;
+    let mut scanned = BTreeSet::new();
     for port in modes(&cluster) {
         let mut wire = Wire::to(port);
         sum += wire.say("DBSIZE").int();
@@ -359,12 +360,11 @@ fn until_moved(wire: &mut Wire, line: &str) -> String {
 fn after_a_change_each_connection_gets_one_moved_to_a_live_node() {
     let mut cluster = cluster_of(3);
     let (survivor, other) = (mode_of(&cluster.nodes[0]), mode_of(&cluster.nodes[1]));
-    let (mut wire, mut unaware, mut plain) = (
-        Wire::to(survivor),
-        Wire::to(survivor),
-        cluster.nodes[0].wire(),
-    );
-    let (mut queueing, mut piping) = (Wire::to(survivor), Wire::to(survivor));
+    let mut wire = Wire::to(survivor);
+    let mut unaware = Wire::to(survivor);
+    let mut plain = cluster.nodes[0].wire();
+    let mut queueing = Wire::to(survivor);
+    let mut piping = Wire::to(survivor);
     for number in 0..20 {
         assert_eq!(
             wire.say(&format!("SET key:{number} v")),

@@ -74,12 +74,15 @@ fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
         .lock()
         .unwrap_or_else(|poisoned| poisoned.into_inner());
     let cluster = Cluster::of(3, &[]);
-    let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let written = AtomicUsize::new(0);
     let mut wire = cluster.nodes[0].wire();
     assert_eq!(wire.say("SET old x"), "OK".into());
     scope(|threads| {
         for client in 0..6 {
-            let (mut wire, stop, written) = (cluster.nodes[client % 3].wire(), &stop, &written);
+            let mut wire = cluster.nodes[client % 3].wire();
+            let stop = &stop;
+            let written = &written;
             threads.spawn(move || {
                 let set = |key: usize| {
                     request(&[
@@ -103,9 +106,11 @@ fn a_database_is_emptied_while_others_write_to_it_as_fast_as_they_can() {
             });
         }
         let emptying = threads.spawn(|| {
-            let (mut wire, mut longest) = (cluster.nodes[0].wire(), Duration::ZERO);
+            let mut wire = cluster.nodes[0].wire();
+            let mut longest = Duration::ZERO;
             for line in ["FLUSHALL", "FLUSHDB"].repeat(4) {
-                let (before, began) = (written.load(Ordering::Relaxed), Instant::now());
+                let before = written.load(Ordering::Relaxed);
+                let began = Instant::now();
                 while began.elapsed() < Duration::from_millis(500)
                     || written.load(Ordering::Relaxed) < before + 1_000
                 {

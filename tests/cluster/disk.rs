@@ -297,8 +297,9 @@ fn disk_mb() -> usize {
 
 /// Writes values that cannot be packed, until a node refuses for longer than it takes to make room. Answers how many are there.
 fn write_until_full(wire: &mut Wire, round: u64) -> usize {
-    let (mut rng, mut written, mut refused) =
-        (redynamo::base::rng::Rng::new(round), 0, Instant::now());
+    let mut rng = redynamo::base::rng::Rng::new(round);
+    let mut written = 0;
+    let mut refused = Instant::now();
     while refused.elapsed() < Duration::from_secs(4) {
         let mut set = |key: usize| {
             let value: Vec<u8> = (0..500)
@@ -488,7 +489,8 @@ struct Load {
 
 impl Load {
     fn client(&self, port: u16, name: usize) {
-        let (mut done, mut wire) = (Vec::new(), None);
+        let mut done = Vec::new();
+        let mut wire = None;
         let value = "v".repeat(200);
         while !self.stop.load(Ordering::Relaxed) {
             let key = format!("load:{name}:{}", done.len());
@@ -562,10 +564,13 @@ fn full_disk_among_three(words: &[&str], says: &str) {
         stop: AtomicBool::new(false),
         done: Mutex::new(vec![Vec::new(); 6]),
     };
-    let (mut full, mut out, mut freed) = (Instant::now(), Duration::ZERO, Instant::now());
+    let mut full = Instant::now();
+    let mut out = Duration::ZERO;
+    let mut freed = Instant::now();
     thread::scope(|scope| {
         for name in 0..6 {
-            let (load, port) = (&load, ports[name % 3]);
+            let load = &load;
+            let port = ports[name % 3];
             scope.spawn(move || load.client(port, name));
         }
         let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -612,10 +617,8 @@ fn full_disk_among_three(words: &[&str], says: &str) {
             .filter(|(at, ..)| !(0..5_000).contains(&after(at)))
     };
     let failed: Vec<_> = counted().filter(|(_, good, _)| !good).collect();
-    let (all, in_window) = (
-        counted().count(),
-        done.iter().flatten().filter(|(_, good, _)| !good).count() - failed.len(),
-    );
+    let all = counted().count();
+    let in_window = done.iter().flatten().filter(|(_, good, _)| !good).count() - failed.len();
     eprintln!(
         "{all} writes outside of the 5 s after the disk was full, {} failed; {in_window} failed within; out of the quorums \
          after {out:?}; freed after {:?}",

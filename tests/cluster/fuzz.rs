@@ -161,7 +161,8 @@ fn play(port: u16, seed: u64, requests: u64) -> u64 {
             .iter()
             .try_for_each(|bytes| writer.write_all(&bytes))
     });
-    let (mut errors, mut sent) = (0, 0);
+    let mut errors = 0;
+    let mut sent = 0;
     while sent < requests {
         let batch: Vec<Vec<u8>> = (0..BATCH).map(|_| author.request()).collect();
         let marker = format!("end of batch {sent} of seed {seed}");
@@ -539,7 +540,8 @@ impl Author {
             4..8 => 5_000,
             _ => return vec![bytes],
         };
-        let (mut pieces, mut rest) = (Vec::new(), &bytes[..]);
+        let mut pieces = Vec::new();
+        let mut rest = &bytes[..];
         while !rest.is_empty() {
             // Long ones would take for ever in steps of three.
             let most = if pieces.len() < 1_000 { most } else { 5_000 };

@@ -132,13 +132,12 @@ impl Growing {
                 Value::from("OK")
             );
         }
-        let (teller, began) = (count.min(before) - 1, Instant::now());
+        let teller = count.min(before) - 1;
+        let began = Instant::now();
         self.wait_until_staged(teller, before.abs_diff(count));
         let plan = self.nodes[teller].wire().say("DYNAMO.LAYOUT PLAN");
-        let (moved, least) = (
-            plan.field("partitions-moved").int() as f64,
-            plan.field("least-possible").int() as f64,
-        );
+        let moved = plan.field("partitions-moved").int() as f64;
+        let least = plan.field("least-possible").int() as f64;
         assert_eq!(
             self.nodes[teller].wire().say("DYNAMO.LAYOUT COMMIT"),
             Value::from("OK")
@@ -213,7 +212,8 @@ impl Told {
 
 impl Load {
     fn begin(ports: &Arc<Mutex<Vec<u16>>>) -> Load {
-        let (stop, told) = (Arc::new(AtomicBool::new(false)), Arc::<Told>::default());
+        let stop = Arc::new(AtomicBool::new(false));
+        let told = Arc::<Told>::default();
         let clients = (0..CLIENTS).map(|name| {
             let mut client = Client::new(name, ports.clone(), told.clone());
             let stop = stop.clone();

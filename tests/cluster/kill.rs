@@ -376,9 +376,12 @@ fn no_acknowledged_write_is_lost_and_no_increment_counts_twice_while_nodes_are_k
 
 /// Every client's log, and when nodes died.
 fn write_while_nodes_die(cluster: &mut Cluster) -> (Vec<ClientLog>, Vec<Instant>) {
-    let (share, ports, done) = (keys() / WORKERS as u64, cluster.ports(), AtomicU64::new(0));
+    let share = keys() / WORKERS as u64;
+    let ports = cluster.ports();
+    let done = AtomicU64::new(0);
     let total = share * WORKERS as u64 * 19 / 10;
-    let (ports, done) = (&ports, &done);
+    let ports = &ports;
+    let done = &done;
     thread::scope(|scope| {
         let workers: Vec<_> = (0..WORKERS)
             .map(|name| {
@@ -552,10 +555,8 @@ fn check(port: u16, client_logs: &[ClientLog]) {
                 .map(|j| of(&j.increments[counter]))
                 .sum::<u64>()
         };
-        let (acknowledged, unknown) = (
-            sum(|(acknowledged, _)| *acknowledged),
-            sum(|(_, unknown)| *unknown),
-        );
+        let acknowledged = sum(|(acknowledged, _)| *acknowledged);
+        let unknown = sum(|(_, unknown)| *unknown);
         let value = value.map_or(0, |text| text.parse::<u64>().unwrap());
         if value < acknowledged || value > acknowledged + unknown {
             wrong.push(format!(
@@ -596,7 +597,8 @@ fn misfit(held: &str, appended: &[(u64, Outcome)]) -> Option<String> {
 /// Asks again for what too few replicas answered in time: that says nothing of what is there.
 fn get(wire: &mut Wire, keys: impl Iterator<Item = String>) -> Vec<Option<String>> {
     let requests: Vec<_> = keys.map(|key| request(&["GET", &key])).collect();
-    let (mut values, began) = (wire.pipeline(&requests), Instant::now());
+    let mut values = wire.pipeline(&requests);
+    let began = Instant::now();
     for (value, request) in values.iter_mut().zip(&requests) {
         while matches!(value, Value::Error(text) if text.starts_with("NOREPLICAS")) {
             assert!(began.elapsed() < TIMEOUT, "{value:?}");

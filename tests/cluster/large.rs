@@ -209,7 +209,8 @@ fn scans_of_large_collections_are_complete_while_they_change() {
     let stop = AtomicBool::new(false);
     scope(|threads| {
         threads.spawn(|| {
-            let (mut wire, mut number) = (cluster.nodes[1].wire(), 0);
+            let mut wire = cluster.nodes[1].wire();
+            let mut number = 0;
             while !stop.load(Ordering::Relaxed) {
                 number += 1;
                 let (new, old) = (format!("new {number}"), format!("new {}", number / 2));
@@ -238,7 +239,8 @@ fn scans_of_large_collections_are_complete_while_they_change() {
 }
 
 fn scanned(wire: &mut Wire, command: &str, key: &str, each: usize) -> BTreeSet<String> {
-    let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
+    let mut cursor = "0".to_owned();
+    let mut found = BTreeSet::new();
     loop {
         let reply = wire.call(&[command, key, &cursor, "COUNT", "500"]);
         found.extend(
@@ -282,7 +284,8 @@ fn a_reply_whose_rest_is_lost_ends_the_connection() {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(&request(&["SMEMBERS", "s"])).unwrap();
-    let (mut first, mut rest) = ([0; 8], Vec::new());
+    let mut first = [0; 8];
+    let mut rest = Vec::new();
     stream.read_exact(&mut first).unwrap();
     assert_eq!(&first, b"*10000\r\n");
     cluster.nodes[holder].kill();

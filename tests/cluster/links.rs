@@ -103,7 +103,8 @@ fn a_node_that_is_left_with_the_old_secret_loses_its_links() {
 
 #[test]
 fn a_node_needs_both_a_certificate_of_the_authority_and_the_secret() {
-    let (ours, theirs) = (Certificates::new(), Certificates::new());
+    let ours = Certificates::new();
+    let theirs = Certificates::new();
     // The stranger trusts us; we do not trust it.
     let both = [&ours, &theirs]
         .map(|each| std::fs::read(each.path("ca.crt")).unwrap())

@@ -54,13 +54,16 @@ impl Guided {
 fn who_asks_to_be_told_notices_nothing_of_a_rolling_restart() {
     let mut cluster = Cluster::of(3, &[]);
     cluster.wait_until_whole();
-    let (ports, done) = (cluster.ports(), AtomicBool::new(false));
+    let ports = cluster.ports();
+    let done = AtomicBool::new(false);
     scope(|threads| {
         let clients: Vec<_> = (0..6)
             .map(|number| {
-                let (port, done) = (ports[number % 3], &done);
+                let port = ports[number % 3];
+                let done = &done;
                 threads.spawn(move || {
-                    let (mut client, mut count) = (Guided::to(port), 0);
+                    let mut client = Guided::to(port);
+                    let mut count = 0;
                     while !done.load(Ordering::Relaxed) {
                         count += 1;
                         assert_eq!(

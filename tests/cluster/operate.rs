@@ -65,11 +65,14 @@ impl Turnstile {
     fn before(node: u16, word: &'static str) -> Turnstile {
         let [port] = free_ports();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
-        let ((say_held, held), (go, wait), (say_gone, gone)) = (channel(), channel(), channel());
+        let (say_held, held) = channel();
+        let (go, wait) = channel();
+        let (say_gone, gone) = channel();
         thread::spawn(move || {
             let (mut client, _) = listener.accept().unwrap();
             let mut node = TcpStream::connect((Ipv4Addr::LOCALHOST, node)).unwrap();
-            let (mut answers, mut back) = (node.try_clone().unwrap(), client.try_clone().unwrap());
+            let mut answers = node.try_clone().unwrap();
+            let mut back = client.try_clone().unwrap();
             thread::spawn(move || std::io::copy(&mut answers, &mut back));
             let mut some = [0; 4096];
             while let Some(read) = client.read(&mut some).ok().filter(|read| *read > 0) {
@@ -352,7 +355,8 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
             Told::did(&cluster, "transfers", IN_FORCE);
             assert!(owned(&cluster, "node-4") > 0);
         }
-        let (began, mut wire) = (Instant::now(), cluster.nodes[0].wire());
+        let began = Instant::now();
+        let mut wire = cluster.nodes[0].wire();
         while *wire.say("DYNAMO.LAYOUT").field("change") == Value::Nil
             && owned(&cluster, "node-4") <= 0
         {

@@ -69,7 +69,8 @@ fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
         .iter()
         .partition(|key| coordinator_of(&cluster, key) == 2);
     assert!(!held.is_empty() && free.len() > 20, "{held:?}");
-    let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
+    let mut wire = cluster.nodes[0].wire();
+    let mut other = cluster.nodes[1].wire();
     signal(cluster.nodes[2].pid(), "STOP");
     let asked = [&held[..1], &free, &held[1..]].concat();
     let requests: Vec<_> = asked
@@ -78,14 +79,12 @@ fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
         .map(|(n, key)| request(&["INCRBY", key, &n.to_string()]))
         .collect();
     wire.send(&requests.concat()).unwrap();
-    let (exist, began) = (
-        [
-            vec!["EXISTS"],
-            free.iter().map(|key| key.as_str()).collect(),
-        ]
-        .concat(),
-        Instant::now(),
-    );
+    let exist = [
+        vec!["EXISTS"],
+        free.iter().map(|key| key.as_str()).collect(),
+    ]
+    .concat();
+    let began = Instant::now();
     while other.call(&exist) != Value::Int(free.len() as i64) {
         assert!(began.elapsed() < TIMEOUT, "they wait for the first one");
         thread::sleep(Duration::from_millis(10));
@@ -218,7 +217,9 @@ impl Model {
 }
 
 fn follow_a_model(port: u16, owner: u64) {
-    let (mut rng, mut model, mut wire) = (Rng::new(owner), Model(vec![None; 5]), Wire::to(port));
+    let mut rng = Rng::new(owner);
+    let mut model = Model(vec![None; 5]);
+    let mut wire = Wire::to(port);
     let rounds = if cfg!(debug_assertions) { 3 } else { 10 };
     for round in 0..rounds {
         let (requests, due): (Vec<_>, Vec<_>) =

@@ -127,7 +127,8 @@ fn facts(wire: &mut Wire) -> (Value, Vec<String>, Value) {
 }
 
 fn scan(wire: &mut Wire) -> Vec<String> {
-    let (mut keys, mut cursor) = (Vec::new(), "0".to_owned());
+    let mut keys = Vec::new();
+    let mut cursor = "0".to_owned();
     loop {
         let page = wire.call(&["SCAN", &cursor, "COUNT", "500"]);
         keys.extend(page.items()[1].items().iter().map(Value::text));

@@ -84,13 +84,13 @@ fn what_one_node_was_told_every_node_knows_also_one_that_joins_later() {
 #[test]
 fn a_script_reaches_every_key_from_every_node() {
     let cluster = Cluster::of(3, &[]);
-    let (inside, outside) = (
-        "redis.call('SET', KEYS[1] .. ':a', ARGV[1]); return redis.call('GET', KEYS[1] .. ':a')",
-        "for key = 1, 20 do redis.call('SET', 'far' .. key, ARGV[1]) end return redis.call('GET', 'far7')",
-    );
+    let inside =
+        "redis.call('SET', KEYS[1] .. ':a', ARGV[1]); return redis.call('GET', KEYS[1] .. ':a')";
+    let outside = "for key = 1, 20 do redis.call('SET', 'far' .. key, ARGV[1]) end return redis.call('GET', 'far7')";
     let undeclared = "redis.call('SET', '{u}x', ARGV[1]) return redis.call('INCR', '{u}x')";
     for (at, node) in cluster.nodes.iter().enumerate() {
-        let (mut wire, at) = (node.wire(), at.to_string());
+        let mut wire = node.wire();
+        let at = at.to_string();
         assert_eq!(
             wire.call(&["EVAL", inside, "1", "{k}", &at]),
             at.as_str().into()
@@ -177,7 +177,9 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
         let asked = cluster.nodes[(victim + 1) % 3].port;
         let acknowledged = scope(|threads| {
             let writing = threads.spawn(|| {
-                let (mut wire, mut number, mut last) = (Wire::to(asked), 0u64, 0);
+                let mut wire = Wire::to(asked);
+                let mut number = 0u64;
+                let mut last = 0;
                 let end = Instant::now() + Duration::from_secs(4);
                 while Instant::now() < end {
                     number += 1;
@@ -225,13 +227,15 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
 fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
     const MANY: &str = "for n = 1, 60 do for _, key in ipairs(KEYS) do redis.call('SET', key, n) end end return 'all'";
     let cluster = Cluster::of(3, &[]);
-    let (mut wire, mut looking) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    let mut wire = cluster.nodes[0].wire();
+    let mut looking = cluster.nodes[0].wire();
     let keys: Vec<String> = (0..200).map(|n| format!("far{n}")).collect();
     let (here, elsewhere): (Vec<_>, Vec<_>) = keys
         .iter()
         .partition(|key| coordinator_of(&cluster, key) == 0);
     for keys in [here, elsewhere] {
-        let (count, last) = (keys.len().to_string(), keys[keys.len() - 1]);
+        let count = keys.len().to_string();
+        let last = keys[keys.len() - 1];
         let call: Vec<&str> = ["EVAL", MANY, &count]
             .into_iter()
             .chain(keys.iter().map(|key| key.as_str()))
@@ -265,7 +269,8 @@ fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
 fn finished_by_another(stop: impl Fn(&mut Node), resume: impl Fn(&mut Node)) -> usize {
     const COUNT: &str = "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('LLEN', KEYS[1]) \
                          redis.call('RPUSH', key, sum) end";
-    let (mut cluster, mut twice) = (Cluster::of(3, &[]), 0);
+    let mut cluster = Cluster::of(3, &[]);
+    let mut twice = 0;
     for victim in 0..3 {
         let keys: Vec<String> = (0..1500).map(|n| format!("{victim}:{n}")).collect();
         let call: Vec<&str> = ["EVAL", COUNT, "1500"]
@@ -395,7 +400,8 @@ fn a_script_that_does_not_end_is_ended() {
 #[test]
 fn monitors_are_shown_what_a_script_has_had_done() {
     let cluster = Cluster::of(1, &[]);
-    let (mut watching, mut asking) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    let mut watching = cluster.nodes[0].wire();
+    let mut asking = cluster.nodes[0].wire();
     assert_eq!(watching.say("MONITOR"), "OK".into());
     asking.call(&["EVAL", "redis.call('SET', KEYS[1], 'v')", "1", "k1"]);
     // The keys of this one lie in several partitions: it begins in one, and again when it turns out that that is not enough.

@@ -15,7 +15,8 @@ fn a_secret_is_in_no_log_no_reply_no_metric_and_no_process_list() {
     let words = "--requirepass hush1 --cluster-secret=hush2 --user app on >hush3 --slowlog-log-slower-than 0 --loglevel debug";
     let mut node = Node::new(dir.path(), "node", &words.split(' ').collect::<Vec<_>>());
     node.start().wait_until_it_says("Ready to accept");
-    let (mut monitor, mut wire) = (node.wire(), node.wire());
+    let mut monitor = node.wire();
+    let mut wire = node.wire();
     ok(&mut monitor, &["AUTH hush1", "MONITOR"]);
     ok(
         &mut wire,
@@ -90,10 +91,8 @@ fn a_password_comes_from_a_file_which_is_read_again_on_request() {
         &["--requirepass-file", file.to_str().unwrap()],
     );
     node.start().wait_until_it_says("Ready to accept");
-    let (mut wire, again) = (
-        node.wire(),
-        format!("CONFIG SET requirepass-file {}", file.display()),
-    );
+    let mut wire = node.wire();
+    let again = format!("CONFIG SET requirepass-file {}", file.display());
     fs::write(&file, "\n").unwrap();
     ok(&mut wire, &["AUTH one", "CONFIG SET timeout 0"]);
     assert!(
@@ -119,7 +118,8 @@ fn a_client_that_does_not_log_in_keeps_neither_its_place_nor_memory() {
     ok(&mut admin, &["AUTH hush"]);
     assert!(node.wire().send(&b"PING\r\n".repeat(10_000_000)).is_err());
     node.wait_until_it_says("does not read its replies");
-    let (mut older, mut newer) = (node.wire(), node.wire());
+    let mut older = node.wire();
+    let mut newer = node.wire();
     assert!(is_closed(&mut older));
     ok(&mut newer, &["AUTH hush", "CONFIG SET login-timeout 1"]);
     newer.say("RESET");

@@ -337,7 +337,8 @@ impl Screen {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (keys, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let keys = child.stdin.take().unwrap();
+        let mut output = child.stdout.take().unwrap();
         let drawn = Arc::<Mutex<Vec<u8>>>::default();
         let kept = drawn.clone();
         std::thread::spawn(move || {

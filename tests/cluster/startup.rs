@@ -446,7 +446,8 @@ fn a_renamed_command_is_sent_on_to_nodes_that_know_it_by_its_own_name() {
     );
     renamed.serve();
     cluster.wait_until_whole();
-    let (mut renamed, mut other) = (cluster.nodes[0].wire(), cluster.nodes[1].wire());
+    let mut renamed = cluster.nodes[0].wire();
+    let mut other = cluster.nodes[1].wire();
     for key in (0..20).map(|n| format!("key:{n}")) {
         assert_eq!(other.call(&["SET", &key, "v"]), Value::from("OK"));
         assert_eq!(renamed.call(&["FETCH", &key]), Value::from("v"));

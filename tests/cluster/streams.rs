@@ -37,7 +37,9 @@ fn who_reads_at_one_node_is_told_what_is_added_at_another() {
     let cluster = Cluster::of(3, &[]);
     for round in 0..6 {
         let (reading, adding) = (&cluster.nodes[round % 3], &cluster.nodes[(round + 1) % 3]);
-        let (mut reader, mut other, mut adder) = (reading.wire(), reading.wire(), adding.wire());
+        let mut reader = reading.wire();
+        let mut other = reading.wire();
+        let mut adder = adding.wire();
         let (one, two) = (format!("s{round}"), format!("t{round}"));
         adder.say(&format!("XADD {one} 1-0 f old"));
         begin(
@@ -72,7 +74,8 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
     let read = scope(|threads| {
         let readers = cluster.nodes.iter().enumerate().map(|(number, node)| {
             threads.spawn(move || {
-                let (mut wire, mut ids) = (node.wire(), Vec::new());
+                let mut wire = node.wire();
+                let mut ids = Vec::new();
                 loop {
                     let line =
                         format!("XREADGROUP GROUP g reader{number} COUNT 2 BLOCK 0 STREAMS s >");
@@ -117,7 +120,8 @@ fn who_waits_in_a_group_that_goes_is_told_so() {
     };
     let wrong = || "WRONGTYPE Operation against a key holding the wrong kind of value".to_owned();
     for (at, node) in cluster.nodes.iter().enumerate() {
-        let (mut reader, mut other) = (node.wire(), cluster.nodes[(at + 1) % 3].wire());
+        let mut reader = node.wire();
+        let mut other = cluster.nodes[(at + 1) % 3].wire();
         let name = format!("s{at}");
         let ends = [
             (format!("XGROUP DESTROY {name} g"), gone(&name)),
@@ -144,7 +148,8 @@ fn who_waits_in_a_group_that_goes_is_told_so() {
 fn who_waits_for_entries_can_be_woken_without_any() {
     let cluster = Cluster::of(2, &[]);
     let node = &cluster.nodes[0];
-    let (mut reader, mut other) = (node.wire(), node.wire());
+    let mut reader = node.wire();
+    let mut other = node.wire();
     let id = reader.say("CLIENT ID").int();
     for (how, told) in [
         ("TIMEOUT", Value::Nil),

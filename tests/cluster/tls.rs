@@ -25,7 +25,8 @@ fn user_of(client: &Arc<ClientConfig>, port: u16) -> Option<String> {
 
 #[test]
 fn a_certificate_must_be_of_the_authority_in_time_and_the_clients_own() {
-    let (ours, theirs) = (Certificates::new(), Certificates::new());
+    let ours = Certificates::new();
+    let theirs = Certificates::new();
     ours.authority.issue("expired", -1).unwrap();
     let (node, port) = ours.node(&[]);
     // Its authority has the name of ours.
@@ -93,10 +94,8 @@ fn a_client_on_the_wrong_kind_of_port_is_closed_with_one_line() {
         assert!(is_closed(&mut wire));
         lines("it does not speak TLS, and this port requires it", count);
     }
-    let (mut https, mut page) = (
-        connect(&certificates.client(None), node.admin_port),
-        String::new(),
-    );
+    let mut https = connect(&certificates.client(None), node.admin_port);
+    let mut page = String::new();
     https.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
     https.read_to_string(&mut page).unwrap();
     assert!(
@@ -128,10 +127,8 @@ fn pipelines_large_replies_and_messages_arrive_whole() {
 fn versions_suites_and_sessions_are_as_they_are_set() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--tls-auth-clients", "no"]);
-    let (old, new) = (
-        certificates.client_of(&TLS12, None),
-        certificates.client(None),
-    );
+    let old = certificates.client_of(&TLS12, None);
+    let new = certificates.client(None);
     let session = |client| {
         let mut stream = connect(client, port);
         Wire::new(&mut stream)
@@ -177,7 +174,8 @@ fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connecti
         String::from_utf8(program().args(words).output().unwrap().stdout).unwrap()
     };
     let ends = || node.figure("redynamo_tls_certificate_expiry_time_seconds");
-    let (before, mut open) = (ends(), connect(&certificates.client(None), port));
+    let before = ends();
+    let mut open = connect(&certificates.client(None), port);
     Wire::new(&mut open).say("PING");
     assert!(
         doctor().contains("warn  the certificate of data expires in "),
@@ -203,7 +201,8 @@ fn a_certificate_that_runs_out_is_named_and_replaced_without_dropping_a_connecti
 
 #[test]
 fn wrong_files_are_refused_with_their_cause_at_the_start_and_later() {
-    let (certificates, strangers) = (Certificates::new(), Certificates::new());
+    let certificates = Certificates::new();
+    let strangers = Certificates::new();
     certificates.authority.issue("old", -3).unwrap();
     let whole = fs::read_to_string(certificates.path("node.crt")).unwrap();
     fs::write(
@@ -379,7 +378,8 @@ fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
 
 #[test]
 fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
-    let (certificates, ports) = (Certificates::new(), Mutex::new(Vec::new()));
+    let certificates = Certificates::new();
+    let ports = Mutex::new(Vec::new());
     let cluster = Cluster::placed(2, &[], |node| {
         ports.lock().unwrap().push(certificates.equip(node))
     });
@@ -399,7 +399,8 @@ fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
 
 #[test]
 fn redis_rs_connects_as_a_user_with_and_without_a_certificate_plain_and_as_a_cluster() {
-    let (certificates, ports) = (Certificates::new(), Mutex::new([0; 2]));
+    let certificates = Certificates::new();
+    let ports = Mutex::new([0; 2]);
     let words = [
         "--tls-cluster",
         "yes",

@@ -54,7 +54,8 @@ fn a_transaction_sent_to_any_node_is_done_as_one() {
 fn a_watched_key_that_changed_through_another_node_stops_the_transaction() {
     let cluster = Cluster::of(3, &[]);
     for (at, node) in cluster.nodes.iter().enumerate() {
-        let (mut wire, mut other) = (node.wire(), cluster.nodes[(at + 1) % 3].wire());
+        let mut wire = node.wire();
+        let mut other = cluster.nodes[(at + 1) % 3].wire();
         for (key, written) in [("{k}a", "{k}b"), ("k", "elsewhere")] {
             other.say(&format!("SET {key} 1"));
             wire.say(&format!("WATCH {key}"));
@@ -87,10 +88,8 @@ fn a_watched_collection_of_which_another_client_changed_one_element_stops_the_tr
         ("SADD elsewhere a b", "SADD elsewhere c", "elsewhere"),
     ];
     for (at, (made, changed, key)) in changes.into_iter().enumerate() {
-        let (mut wire, mut other) = (
-            cluster.nodes[at % 3].wire(),
-            cluster.nodes[(at + 1) % 3].wire(),
-        );
+        let mut wire = cluster.nodes[at % 3].wire();
+        let mut other = cluster.nodes[(at + 1) % 3].wire();
         wire.say(&format!("DEL {key}"));
         wire.say(made);
         wire.say(&format!("WATCH {key}"));
@@ -182,13 +181,15 @@ fn a_coordinator_that_dies_leaves_all_of_a_transaction_or_nothing() {
     for round in 0..3 {
         let tag = format!("{{r{round}}}");
         let victim = coordinator_of(&cluster, &tag);
-        let (survivor, port) = ((victim + 1) % 3, cluster.nodes[victim].port);
+        let survivor = (victim + 1) % 3;
+        let port = cluster.nodes[victim].port;
         let asked = cluster.nodes[survivor].port;
         let mut acknowledged = 0;
         scope(|threads| {
             let writing = threads.spawn(|| {
                 let mut wire = Wire::to(asked);
-                let (mut number, mut last) = (0u64, 0);
+                let mut number = 0u64;
+                let mut last = 0;
                 let began = Instant::now();
                 while began.elapsed() < Duration::from_secs(4) {
                     number += 1;

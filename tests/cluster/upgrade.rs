@@ -91,11 +91,14 @@ impl Program {
             state: MemberState::Up,
             decision: 0,
         };
-        let (mut own, mut longer, mut all) = (Vec::new(), Vec::new(), BytesMut::new());
+        let mut own = Vec::new();
+        let mut longer = Vec::new();
+        let mut all = BytesMut::new();
         member.put(&mut own);
         let inner = Reader::new(own.clone().into()).bytes().unwrap();
         put_bytes(&mut longer, &[&inner[..], self.more].concat());
-        let (version, cluster_name) = (self.version, "redynamo".into());
+        let version = self.version;
+        let cluster_name = "redynamo".into();
         HandshakeStep::Hello(Hello {
             version,
             cluster_name,
@@ -186,7 +189,8 @@ fn told_to(program: &Program) -> Bytes {
     let membership = program.join(node.peer_port, port);
     let (told, deltas): (_, Receiver<Bytes>) = channel();
     thread::spawn(move || serve(&listener, &membership, &told));
-    let (mut wire, began) = (node.wire(), Instant::now());
+    let mut wire = node.wire();
+    let began = Instant::now();
     loop {
         ["MULTI", "SET k 1", "SET k 2", "EXEC"]
             .iter()

@@ -88,11 +88,9 @@ fn scripts_have_their_users_rights_wherever_they_run() {
     };
     // Each node coordinates some of these slots.
     for tag in 0..20 {
-        let (own, beside, far) = (
-            format!("app{{{tag}}}"),
-            format!("secret{{{tag}}}"),
-            format!("secret:{tag}"),
-        );
+        let own = format!("app{{{tag}}}");
+        let beside = format!("secret{{{tag}}}");
+        let far = format!("secret:{tag}");
         assert_eq!(app.call(&["EVAL", put, "1", &own, &own]), "OK".into());
         assert_eq!(
             app.call(&[

@@ -48,7 +48,8 @@ fn nodes_that_lose_their_directories_one_by_one_lose_nothing() {
     let mut cluster = Cluster::of(3, &[]);
     set(&mut cluster.nodes[0].wire(), 0);
     for at in 0..3 {
-        let (name, other) = (cluster.nodes[at].name.clone(), (at + 1) % 3);
+        let name = cluster.nodes[at].name.clone();
+        let other = (at + 1) % 3;
         let before = id_of(&mut cluster.nodes[other].wire(), &name);
         wipe(&mut cluster, at);
         cluster.nodes[at].wait_until_it_answers();

@@ -151,8 +151,10 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
     let ours = Server::our_cluster_mode();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
-        let (mut redis, mut ours) = (redis.connect(protocol), ours.connect(protocol));
-        let (mut called, mut wrong) = (BTreeSet::new(), Vec::new());
+        let mut redis = redis.connect(protocol);
+        let mut ours = ours.connect(protocol);
+        let mut called = BTreeSet::new();
+        let mut wrong = Vec::new();
         for line in CALLS.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let text = line.trim_start_matches("! ");
             let args = words(text);
@@ -188,7 +190,8 @@ fn a_cluster_has_one_database_and_describes_itself_as_redis_does() {
     let ours = Server::our_cluster_mode();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
-        let (mut redis, mut ours) = (redis.connect(protocol), ours.connect(protocol));
+        let mut redis = redis.connect(protocol);
+        let mut ours = ours.connect(protocol);
         let mut ask =
             |line: &str| [&mut redis, &mut ours].map(|connection| connection.call(&words(line)));
         for line in [

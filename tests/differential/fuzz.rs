@@ -88,7 +88,8 @@ impl Pair {
 
     /// The fewest calls after which the last is still answered as it was.
     fn reduce(&mut self, calls: &[Call], failure: Failure) -> (Vec<Call>, Failure) {
-        let (mut calls, mut failure) = (calls[..=failure.at].to_vec(), failure);
+        let mut calls = calls[..=failure.at].to_vec();
+        let mut failure = failure;
         let mut size = calls.len();
         while size > 0 {
             let mut from = 0;
@@ -141,7 +142,9 @@ fn whatever_the_tables_allow_is_answered_as_redis_does() {
         redis: redis.connect(protocol),
         ours: ours.connect(protocol),
     });
-    let (mut failures, mut compared, began) = (BTreeMap::new(), 0, Instant::now());
+    let mut failures = BTreeMap::new();
+    let mut compared = 0;
+    let began = Instant::now();
     let wanted = number("REDYNAMO_FUZZ").unwrap_or(CALLS);
     for seed in number("REDYNAMO_SEED").unwrap_or(0).. {
         if compared >= wanted {

@@ -118,7 +118,8 @@ impl Server {
     }
 
     fn start(command: &mut Command) -> Server {
-        let (port, dir) = (free_port(), tempfile::tempdir().unwrap());
+        let port = free_port();
+        let dir = tempfile::tempdir().unwrap();
         command
             .arg("--port")
             .arg(port.to_string())

@@ -89,7 +89,9 @@ struct Stage<'s> {
 
 impl Stage<'_> {
     fn pair(&mut self, name: &str) -> &mut Pair {
-        let (redis, other, protocol) = (self.redis, self.other, self.protocol);
+        let redis = self.redis;
+        let other = self.other;
+        let protocol = self.protocol;
         let open = || Pair {
             redis: redis.connect(protocol),
             other: other.connect(protocol),
@@ -143,7 +145,8 @@ impl Stage<'_> {
         };
         if !same {
             let shown = |bytes: &Bytes| String::from_utf8_lossy(bytes).escape_debug().to_string();
-            let (expected, answer) = (shown(&expected), shown(&answer));
+            let expected = shown(&expected);
+            let answer = shown(&answer);
             self.wrong.push(format!(
                 "{connection}: {text}\n    Redis: {expected}\n    other: {answer}"
             ));
@@ -153,7 +156,8 @@ impl Stage<'_> {
 
 /// Waits until so many clients of a server wait in a command.
 fn until_waiting(server: &Server, count: usize) {
-    let (mut asked, began) = (server.connect(Protocol::Resp2), Instant::now());
+    let mut asked = server.connect(Protocol::Resp2);
+    let began = Instant::now();
     let waiting = format!("blocked_clients:{count}\r\n");
     while !String::from_utf8_lossy(&asked.call(&words("INFO clients"))).contains(&waiting) {
         assert!(

@@ -95,7 +95,8 @@ fn changes(op: &Op) -> bool {
 
 /// What the only writer of a key reads is what it wrote last, or what nobody knows.
 pub fn check_own_reads(ops: &[Op]) -> Result<(), String> {
-    let (mut last, mut unknown) = (None, BTreeSet::new());
+    let mut last = None;
+    let mut unknown = BTreeSet::new();
     for op in ops {
         match (&op.deed, op.outcome) {
             (Deed::Get(read), Outcome::Done) if *read != last && !unknown.contains(read) => {

@@ -70,7 +70,8 @@ impl Client {
     /// A client whose own node is that of its number.
     pub fn new(number: usize, addresses: &[SocketAddr], rng: Rng, book: &Arc<Logbook>) -> Client {
         let home = number % addresses.len();
-        let (addresses, book) = (addresses.to_vec(), book.clone());
+        let addresses = addresses.to_vec();
+        let book = book.clone();
         Client {
             number,
             rng,
@@ -123,7 +124,9 @@ impl Client {
             Told::Answer(Value::Many(_)) => "many".to_owned(),
             other => format!("{other:?}"),
         };
-        let (client, node, took) = (self.number, self.tried + 1, began.elapsed().as_millis());
+        let client = self.number;
+        let node = self.tried + 1;
+        let took = began.elapsed().as_millis();
         self.book.line(format_args!(
             "client {client} at node {node}, {kind} in {took} ms: {} -> {told}",
             shown.join(" ")

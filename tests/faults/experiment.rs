@@ -166,7 +166,8 @@ fn run(cluster: &mut Cluster, dir: &Path) -> Vec<Outcomes> {
         for (outcomes, book) in outcomes.iter().zip(&books) {
             for number in 0..NODES {
                 let client = Client::new(number, &addresses, Rng::new(number as u64), book);
-                let (begun, is_cut) = (&begun, &is_cut);
+                let begun = &begun;
+                let is_cut = &is_cut;
                 scope.spawn(move || add_share(client, outcomes, begun, is_cut));
             }
         }
@@ -218,11 +219,13 @@ fn run(cluster: &mut Cluster, dir: &Path) -> Vec<Outcomes> {
 
 fn add_share(client: Client, outcomes: &Outcomes, begun: &AtomicU64, is_cut: &AtomicU64) {
     let mut client = client.stubborn();
-    let (mode, number) = (outcomes.mode, client.number);
+    let mode = outcomes.mode;
+    let number = client.number;
     let side = usize::from(!FEW.contains(&number));
     for id in 0..ADDITIONS / NODES as u64 {
         begun.fetch_add(1, Ordering::Relaxed);
-        let (word, began) = (Bytes::from(format!("{number}.{id};")), client.book.moment());
+        let word = Bytes::from(format!("{number}.{id};"));
+        let began = client.book.moment();
         let while_cut = is_cut.load(Ordering::Relaxed) == 1;
         let outcome = mode.add(&mut client, &word);
         if while_cut {

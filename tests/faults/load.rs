@@ -72,13 +72,11 @@ impl Worker {
     fn step(&mut self) {
         let (round, mine) = (self.client.book.round(), self.client.number);
         let mut some = |most| self.client.rng.below(most);
-        let (kind, set, register, own, counter) = (
-            some(10),
-            some(SETS),
-            some(REGISTERS),
-            some(OWN),
-            some(COUNTERS),
-        );
+        let kind = some(10);
+        let set = some(SETS);
+        let register = some(REGISTERS);
+        let own = some(OWN);
+        let counter = some(COUNTERS);
         match (self.strict, kind) {
             (false, 0..=2) => self.add(format!("a{round}-{set}").into()),
             (false, 3..=6) => self.change(format!("r{round}-{register}").into()),
@@ -243,7 +241,8 @@ impl Worker {
     /// abandoned for good.
     fn lock(&mut self) {
         let lock = LOCK.load(Ordering::SeqCst);
-        let (key, who) = (format!("k{lock}"), self.client.number.to_string());
+        let key = format!("k{lock}");
+        let who = self.client.number.to_string();
         let leave_behind = || {
             LOCK.fetch_max(lock + 1, Ordering::SeqCst);
         };

@@ -109,7 +109,8 @@ struct Run {
 impl Run {
     fn begin(dir: &Path, seed: u64, nodes: usize) -> Run {
         let cluster = Cluster::of(nodes, 2, dir, &["--strict-databases", STRICT_DATABASE]);
-        let (mut rng, book) = (Rng::new(seed), Arc::new(Logbook::new(dir)));
+        let mut rng = Rng::new(seed);
+        let book = Arc::new(Logbook::new(dir));
         let nemesis = Nemesis::new(rng.fork(), MENU, &book);
         let old = Old::begin(&cluster, &book);
         let mut run = Run {
@@ -128,10 +129,8 @@ impl Run {
     fn write_what_is_kept(&mut self) {
         let mut wire = self.cluster.nodes[0].wire(Duration::from_secs(10)).unwrap();
         for id in 0..KEPT {
-            let (key, value) = (
-                Bytes::from(format!("p{id}")),
-                Bytes::from(format!("kept {id}")),
-            );
+            let key = Bytes::from(format!("p{id}"));
+            let value = Bytes::from(format!("kept {id}"));
             let began = self.book.moment();
             assert!(!wire.call(&[b"SET", key.as_ref(), &value]).is_error());
             self.book
@@ -147,7 +146,8 @@ impl Run {
             for worker in workers {
                 scope.spawn(move || worker.run());
             }
-            let (old, rng) = (self.old.clone(), self.rng.fork());
+            let old = self.old.clone();
+            let rng = self.rng.fork();
             let addresses: Vec<_> = (0..self.cluster.len()).map(address).collect();
             scope.spawn(move || old.change(&addresses, rng));
             while Instant::now() < end && self.book.violations().is_empty() {
@@ -338,7 +338,8 @@ impl Run {
 
     /// Says what happened; answers what became of commands that nothing stood in the way of.
     fn report(&self) -> Counts {
-        let (mut all, mut calm) = (Counts::default(), Counts::default());
+        let mut all = Counts::default();
+        let mut calm = Counts::default();
         println!(
             "after {:?} and {} rounds",
             self.book.elapsed(),

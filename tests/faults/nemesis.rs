@@ -202,11 +202,9 @@ impl Nemesis {
     fn strike(&mut self, cluster: &mut Cluster) {
         let fault = *self.rng.pick(&self.menu).unwrap();
         // Drawn whether it can be done or not, so that the next draw does not depend on it.
-        let (order, time, amount) = (
-            self.order(cluster.len()),
-            self.span(500, 8_000),
-            self.rng.below(1_000),
-        );
+        let order = self.order(cluster.len());
+        let time = self.span(500, 8_000);
+        let amount = self.rng.below(1_000);
         let lasts = self.long
             && matches!(fault, Fault::Partition | Fault::Pause)
             && amount.is_multiple_of(2);

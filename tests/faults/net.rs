@@ -65,7 +65,8 @@ impl Net {
             .stdin(Stdio::null());
         self.holders.push(holder.spawn().unwrap());
         self.wait_for_namespace(node);
-        let (link, pid) = (format!("link{node}"), self.holders[node].id().to_string());
+        let link = format!("link{node}");
+        let pid = self.holders[node].id().to_string();
         tool(
             "ip",
             &[
@@ -90,10 +91,8 @@ impl Net {
     }
 
     fn wait_for_namespace(&self, node: usize) {
-        let (own, began) = (
-            std::fs::read_link("/proc/self/ns/net").unwrap(),
-            Instant::now(),
-        );
+        let own = std::fs::read_link("/proc/self/ns/net").unwrap();
+        let began = Instant::now();
         while std::fs::read_link(self.namespace(node)).map_or(true, |other| other == own) {
             assert!(
                 began.elapsed() < Duration::from_secs(10),

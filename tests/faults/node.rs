@@ -247,7 +247,8 @@ impl Node {
 
     /// How far its wall clock is off, in milliseconds. Nothing if there is no libfaketime.
     pub fn set_clock(&mut self, ms: i64) {
-        let (sign, whole) = (if ms < 0 { '-' } else { '+' }, ms.unsigned_abs());
+        let sign = if ms < 0 { '-' } else { '+' };
+        let whole = ms.unsigned_abs();
         let next = self.clock().with_extension("next");
         fs::write(
             &next,

@@ -106,7 +106,8 @@ impl Old {
 
     /// Compares them with what is known, at every node. They are given time to become equal.
     pub fn look(&self, cluster: &Cluster) {
-        let (known, began) = (self.known.lock().unwrap(), Instant::now());
+        let known = self.known.lock().unwrap();
+        let began = Instant::now();
         while let Err(why) = known
             .iter()
             .try_for_each(|(at, known)| compare(cluster, *at, known))

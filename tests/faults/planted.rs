@@ -60,7 +60,8 @@ fn a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_
                     sleep(Duration::from_millis(100));
                 }
                 let began = history.moment();
-                let (deed, ended) = (Deed::Set(Bytes::from_static(b"alone")), history.moment());
+                let deed = Deed::Set(Bytes::from_static(b"alone"));
+                let ended = history.moment();
                 history.note(
                     key,
                     Op {

@@ -124,7 +124,8 @@ fn has_its_own_time(cluster: &mut Cluster) {
 }
 
 fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
-    let (node, big) = (&cluster.nodes[0], "x".repeat(1 << 20));
+    let node = &cluster.nodes[0];
+    let big = "x".repeat(1 << 20);
     let mut wire = node.wire(Duration::from_secs(10)).unwrap();
     assert!(node.is_ready());
     node.fill_disk();
@@ -212,10 +213,8 @@ fn a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place() {
                     cluster.nodes[node].wipe()
                 }
                 cluster.nodes[node].start();
-                let (whole, equal) = (
-                    cluster.wait_until_whole().unwrap(),
-                    cluster.wait_until_equal(keys.clone()).unwrap(),
-                );
+                let whole = cluster.wait_until_whole().unwrap();
+                let equal = cluster.wait_until_equal(keys.clone()).unwrap();
                 println!(
                     "rolled back: {rolled_back}; whole after {whole:?}, all owners equal after {equal:?} more"
                 );

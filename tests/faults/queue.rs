@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn nothing_is_handed_out_twice_and_nothing_is_lost() {
-        let (mut out, key) = (HandedOut::default(), Bytes::from_static(b"q"));
+        let mut out = HandedOut::default();
+        let key = Bytes::from_static(b"q");
         assert!(
             out.number(&key, 1).is_ok()
                 && out.number(&key, 2).is_ok()

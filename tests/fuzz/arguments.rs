@@ -32,7 +32,8 @@ fn arguments_of_commands() {
         words: words(),
         may_allocate: 256 << 20,
     };
-    let (mut replica, mut done) = (TestReplica::new(1), 0);
+    let mut replica = TestReplica::new(1);
+    let mut done = 0;
     target.fuzz(scripts(), |input| {
         let Ok(args) = inline::split(input) else {
             return 0;

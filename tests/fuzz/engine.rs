@@ -45,7 +45,8 @@ impl Target {
         for input in self.corpus().into_iter().chain(seeds) {
             kept.note(self.watch(&input, &mut run), input);
         }
-        let (given, began) = (kept.inputs.len(), Instant::now());
+        let given = kept.inputs.len();
+        let began = Instant::now();
         assert!(given > 0, "there is something to begin with");
         for _ in 0..runs {
             let input = self.made_up(&mut rng, &kept.inputs);
@@ -71,9 +72,11 @@ impl Target {
     fn watch(&self, input: &[u8], run: &mut impl FnMut(&[u8]) -> u64) -> u64 {
         let shown = Shown(self.name, input);
         let allocated = || thread::allocatedp::read().unwrap().get();
-        let (before, began) = (allocated(), Instant::now());
+        let before = allocated();
+        let began = Instant::now();
         let outcome = run(input);
-        let (took, held) = (began.elapsed(), allocated() - before);
+        let took = began.elapsed();
+        let held = allocated() - before;
         assert!(took < TIMEOUT, "it took {took:?}");
         assert!(
             held <= self.may_allocate + 64 * input.len() as u64,

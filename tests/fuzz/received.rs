@@ -40,7 +40,8 @@ fn read<T>(
     let number = input.first().copied();
     match read(Bytes::copy_from_slice(input)) {
         Ok(message) => {
-            let (mut once, mut again) = (BytesMut::new(), BytesMut::new());
+            let mut once = BytesMut::new();
+            let mut again = BytesMut::new();
             put(&message, &mut once);
             let once = once.freeze();
             put(
@@ -104,7 +105,8 @@ fn frames_of_peers() {
         ..target("frames")
     };
     target.fuzz(vec![frame.to_vec(), frame.repeat(3)], |input| {
-        let (mut buffer, mut bodies) = (BytesMut::from(input), 0);
+        let mut buffer = BytesMut::from(input);
+        let mut bodies = 0;
         loop {
             match take_frame(&mut buffer) {
                 Ok(Some(_)) => bodies += 1,

@@ -21,7 +21,8 @@ fn hostile_streams_in_any_chunking_come_to_what_the_slow_decoder_says() {
         Some(seed) => seed..seed + 1,
         None => 0..number_from("REDYNAMO_FUZZ").unwrap_or(DEFAULT_RUNS),
     };
-    let (mut requests, mut errors) = (0, 0);
+    let mut requests = 0;
+    let mut errors = 0;
     for seed in seeds.clone() {
         let (done, error) = run(seed);
         requests += done.len();

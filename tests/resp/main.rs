@@ -19,8 +19,9 @@ type Outcome = (Vec<Vec<Bytes>>, Option<ProtocolError>);
 
 /// Feeds `pieces` to a decoder as a connection does.
 fn decode<'a>(limits: Limits, pieces: impl IntoIterator<Item = &'a [u8]>) -> Outcome {
-    let (mut decoder, mut buffer, mut requests) =
-        (Decoder::new(limits), BytesMut::new(), Vec::new());
+    let mut decoder = Decoder::new(limits);
+    let mut buffer = BytesMut::new();
+    let mut requests = Vec::new();
     for piece in pieces {
         buffer.extend_from_slice(piece);
         loop {

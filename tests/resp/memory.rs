@@ -20,7 +20,9 @@ fn live() -> u64 {
 /// Feeds `wire` in `pieces` of a size, holding that memory stays in proportion at every step.
 fn assert_bounded(name: &str, limits: Limits, wire: &[u8], piece: usize) {
     let before = live();
-    let (mut decoder, mut buffer, mut received) = (Decoder::new(limits), BytesMut::new(), 0);
+    let mut decoder = Decoder::new(limits);
+    let mut buffer = BytesMut::new();
+    let mut received = 0;
     for piece in wire.chunks(piece) {
         buffer.extend_from_slice(piece);
         received += piece.len() as u64;

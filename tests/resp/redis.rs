@@ -205,7 +205,8 @@ fn compare_commands(groups: impl Iterator<Item = Vec<Exchange>>) {
         return;
     };
     for group in groups {
-        let (mut wire, mut expected) = (BytesMut::new(), BytesMut::new());
+        let mut wire = BytesMut::new();
+        let mut expected = BytesMut::new();
         for (words, reply) in &group {
             let request = Reply::array(words.iter().map(|word| Reply::bulk(word.clone())));
             encode(&request, Protocol::Resp2, &mut wire);

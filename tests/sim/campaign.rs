@@ -57,7 +57,8 @@ pub fn run_all(seeds: std::ops::Range<u64>, collections: bool) -> Summary {
 
 /// Runs all of `seeds` with `choice`, one runtime per thread, and prints those that fail.
 pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
-    let (next, sum) = (AtomicU64::new(seeds.start), Mutex::new(Summary::default()));
+    let next = AtomicU64::new(seeds.start);
+    let sum = Mutex::new(Summary::default());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -116,10 +117,8 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (hours, cpu) = (
-            self.simulated.as_secs_f64() / 3600.0,
-            self.busy.as_secs_f64(),
-        );
+        let hours = self.simulated.as_secs_f64() / 3600.0;
+        let cpu = self.busy.as_secs_f64();
         let speed = self.simulated.as_secs_f64() / cpu.max(f64::EPSILON);
         let [done, not_done, unknown] = self.outcomes;
         writeln!(
@@ -190,7 +189,8 @@ pub fn shrink(failing: Report) -> Report {
         .iter()
         .map(|violation| kind(violation))
         .collect();
-    let (mut smallest, mut left_out) = (failing, BTreeSet::new());
+    let mut smallest = failing;
+    let mut left_out = BTreeSet::new();
     let mut step = smallest.named_faults.len().div_ceil(2);
     while step > 0 {
         let mut at = 0;

@@ -81,7 +81,8 @@ fn who_takes_over_catches_up_in_many_partitions_side_by_side_whatever_is_left_to
         let began = Instant::now();
         world.crash(0, Crash::Kill);
         let is_authoritative = |at: usize| {
-            let (mine, (node, _)) = (coordinated(&world, at), world.node(at).unwrap());
+            let mine = coordinated(&world, at);
+            let (node, _) = world.node(at).unwrap();
             mine.len() > before[at - 1].len()
                 && mine
                     .iter()
@@ -228,7 +229,8 @@ fn a_node_whose_disk_is_older_than_the_layout_counts_only_when_it_has_been_told_
 fn an_emptied_node_whose_other_owners_were_removed_counts_only_when_it_has_heard_all_members() {
     simulate(async {
         let cluster = Cluster::of(config(4, 2, 1), 1).await;
-        let (world, [emptied, removed, stand_in, witness]) = (&cluster.world, [0, 1, 2, 3]);
+        let world = &cluster.world;
+        let [emptied, removed, stand_in, witness] = [0, 1, 2, 3];
         cluster.kill(removed);
         assert_eq!(
             cluster.insist(emptied, SLOPPY, "SET k v").await,

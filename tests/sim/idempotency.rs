@@ -37,10 +37,8 @@ async fn push_while_it_ends(
             insists,
             ..Quorum::default()
         };
-        let (coordinator, task) = (
-            coordinator.clone(),
-            Task::new(resolve(&args).unwrap(), args, Db(0), quorum),
-        );
+        let coordinator = coordinator.clone();
+        let task = Task::new(resolve(&args).unwrap(), args, Db(0), quorum);
         async move { coordinator.run(task).await.reply }
     });
     let ending = async {
@@ -65,7 +63,8 @@ async fn push_while_it_ends(
 /// Half of a job queue's script leaves a job that exists and is in no queue, and adding it again does nothing.
 #[test]
 fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
-    let (mut unknown, mut lost) = (0, 0);
+    let mut unknown = 0;
+    let mut lost = 0;
     for seed in 0..40 {
         simulate(async {
             let world = started(config(3, 3, 8), seed).await;

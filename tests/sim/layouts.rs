@@ -84,11 +84,10 @@ async fn serve_until_it_rests(world: &Arc<World>, round: usize) -> Membership {
         if rests.is_finished() {
             break;
         }
-        let (key, members) = (turn * 7 % KEYS, world.members());
-        let (one, other) = (
-            members[turn % members.len()],
-            members[(turn / 3) % members.len()],
-        );
+        let key = turn * 7 % KEYS;
+        let members = world.members();
+        let one = members[turn % members.len()];
+        let other = members[(turn / 3) % members.len()];
         let seen = send(world, one, &format!("GETSET key:{key} {}", round + turn)).await;
         if seen == Reply::NilArray && !world.members().contains(&one) {
             // It left before it could say whether that was done: it was, or was not.
@@ -153,10 +152,8 @@ fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() 
                 world.join(*at).await;
             }
             let after = serve_until_it_rests(&world, round).await.settled();
-            let (moved, least) = (
-                before.moves(&after).len() as u64,
-                after.least_moves(&before),
-            );
+            let moved = before.moves(&after).len() as u64;
+            let least = after.least_moves(&before);
             println!(
                 "{} nodes: {moved} partitions moved, {least} at least",
                 world.members().len()
@@ -197,7 +194,8 @@ fn every_node_says_how_long_a_new_owner_will_take() {
         let world = started(config, 1).await;
         write(&world, 1).await;
         world.join(3).await;
-        let (mut told, began) = (BTreeSet::new(), Instant::now());
+        let mut told = BTreeSet::new();
+        let began = Instant::now();
         while told.len() < 4 {
             assert!(began.elapsed() < LONG, "only {told:?}");
             for at in 0..4 {
@@ -435,7 +433,8 @@ fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
 
 /// Reads a key at one node after the other, and now and then writes it.
 async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
-    let (end, mut last) = (Instant::now() + LONG / 4, 1);
+    let end = Instant::now() + LONG / 4;
+    let mut last = 1;
     for turn in 2.. {
         if Instant::now() > end {
             break;
@@ -544,7 +543,8 @@ fn who_is_cut_off_holds_a_change_up_and_nothing_else() {
 fn a_database_gets_another_n_and_nobody_notices() {
     simulate(async {
         let world = started(with_spares(5, 0), 6).await;
-        let (mut round, key) = (1_000, Partition(0));
+        let mut round = 1_000;
+        let key = Partition(0);
         for (own, owners) in [(Some(1), 1), (Some(5), 5), (Some(2), 2), (None, 3)] {
             write(&world, round).await;
             node(&world, round % 5)

@@ -49,10 +49,8 @@ async fn three_of(seed: u64, plant: Option<Plant>, earlier: usize) -> (Arc<World
 
 #[test]
 fn a_key_has_one_coordinator_although_one_link_of_three_is_broken() {
-    let (exact, two) = (
-        count_beside(None, 0),
-        count_beside(Some(Plant::OwnEyesOnly), 0),
-    );
+    let exact = count_beside(None, 0);
+    let two = count_beside(Some(Plant::OwnEyesOnly), 0);
     assert!(exact.unknown < 40, "{exact:?}");
     assert!(
         two.waited > exact.waited.mul_f64(1.3),
@@ -84,7 +82,8 @@ fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
                 let (world, owners) = three_of(seed, plant, earlier).await;
                 ways.iter()
                     .for_each(|(from, to)| world.set_cut(owners[*from], owners[*to], Some(cut)));
-                let (mut given, mut done) = (BTreeSet::new(), 0);
+                let mut given = BTreeSet::new();
+                let mut done = 0;
                 for round in 0..400 {
                     let began = Instant::now();
                     let (one, other) = tokio::join!(
@@ -244,13 +243,11 @@ fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_inclu
         );
         sleep(Duration::from_secs(10)).await;
         // As a former coordinator leaves it that died after it had told this node alone.
-        let (region, row) = (
-            Region {
-                db: Db(0),
-                partition: Partition(0),
-            },
-            RowKey::head(Db(0), b"n"),
-        );
+        let region = Region {
+            db: Db(0),
+            partition: Partition(0),
+        };
+        let row = RowKey::head(Db(0), b"n");
         let first = cluster.node(0);
         let mut stray = first.replica().cell(region, &row).unwrap().versions()[0].clone();
         stray.dot.actor = ActorId(7);

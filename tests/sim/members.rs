@@ -311,7 +311,8 @@ fn news_of_members_reaches_all_of_many_nodes_within_seconds() {
     let nodes = number("REDYNAMO_MEMBERS").unwrap_or(30) as usize;
     simulate(async {
         let world = started(config(nodes, 3, 256), 1).await;
-        let (bytes, began) = (world.net.delivered(), Instant::now());
+        let bytes = world.net.delivered();
+        let began = Instant::now();
         let last = world.id(nodes - 1);
         node(&world, 0)
             .wish(

@@ -55,7 +55,8 @@ fn every_planted_bug_is_caught() {
         None => count.is_some() || !ELUSIVE.contains(plant),
     };
     let plants: Vec<Plant> = Plant::ALL.iter().filter(wanted).copied().collect();
-    let (next, missed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let missed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {

@@ -27,10 +27,8 @@ fn what_one_owner_has_replaced_another_does_not_bring_back() {
                 partition: Partition(0),
             };
             let write = |actor, text: &'static str, stamp, superseded: &[Dot]| {
-                let (dot, payload) = (
-                    Dot::new(ActorId(actor), 1),
-                    Payload::Value(Value::plain(text.into())),
-                );
+                let dot = Dot::new(ActorId(actor), 1);
+                let payload = Payload::Value(Value::plain(text.into()));
                 let new = [Version {
                     dot,
                     stamp,

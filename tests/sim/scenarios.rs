@@ -88,7 +88,8 @@ pub async fn send(world: &World, at: usize, words: &str) -> Reply {
 /// Keys `k0`, `k1` … of which node `at` is an owner.
 pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
     let view = world.node(at).unwrap().0.coordinator.view.load_full();
-    let (partitions, id) = (world.config.partitions, world.id(at));
+    let partitions = world.config.partitions;
+    let id = world.id(at);
     (0..).map(|n| format!("k{n}")).filter(move |key| {
         view.ring
             .owners(partitions.of_key(key.as_bytes()))
@@ -99,7 +100,8 @@ pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
 /// Keys `k0`, `k1` … that node `at` coordinates when all nodes are up.
 pub fn coordinated_by(world: &World, at: usize) -> impl Iterator<Item = String> {
     let view = world.node(at).unwrap().0.coordinator.view.load_full();
-    let (partitions, id) = (world.config.partitions, world.id(at));
+    let partitions = world.config.partitions;
+    let id = world.id(at);
     keys_of(world, at)
         .filter(move |key| view.coordinator(partitions.of_key(key.as_bytes())) == Some(id))
 }
@@ -126,10 +128,8 @@ fn starts_with(reply: &Reply, prefix: &str) -> bool {
 fn a_write_of_which_a_part_was_done_is_not_said_to_be_not_done() {
     simulate(async {
         let world = started(config(2, 1, 8), 1).await;
-        let (mine, theirs) = (
-            keys_of(&world, 0).next().unwrap(),
-            keys_of(&world, 1).next().unwrap(),
-        );
+        let mine = keys_of(&world, 0).next().unwrap();
+        let theirs = keys_of(&world, 1).next().unwrap();
         world.crash(1, Crash::Kill);
         let told = send(&world, 0, &format!("MSET {mine} 1 {theirs} 1")).await;
         assert_eq!(
@@ -230,15 +230,14 @@ fn a_trace_names_who_was_not_heard_and_who_is_repaired() {
 fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
     simulate(async {
         let world = started(config(2, 1, 8), 3).await;
-        let (target, source) = (
-            keys_of(&world, 0).next().unwrap(),
-            keys_of(&world, 1).next().unwrap(),
-        );
+        let target = keys_of(&world, 0).next().unwrap();
+        let source = keys_of(&world, 1).next().unwrap();
         send(&world, 0, &format!("SET {source} 1")).await;
         let (node, env) = world.node(0).unwrap();
         env.set_slow_disk(true);
         let renaming = tokio::spawn({
-            let (world, words) = (world.clone(), format!("RENAME {source} {target}"));
+            let world = world.clone();
+            let words = format!("RENAME {source} {target}");
             async move { send(&world, 0, &words).await }
         });
         let region = Region {

@@ -198,7 +198,8 @@ fn two_that_both_take_themselves_for_the_coordinator_grant_one_lock_each_time() 
 fn a_client_that_hops_between_two_coordinators_breeds_no_siblings_and_reads_its_own_writes() {
     for seed in 0..20 {
         simulate(async {
-            let (cluster, mut rng) = (Cluster::start(3, seed).await, Rng::new(seed));
+            let cluster = Cluster::start(3, seed).await;
+            let mut rng = Rng::new(seed);
             cluster.part(0, 1, Some(Cut::Refuse));
             cluster.follows(1, 1).await;
             for n in 0..25 {
@@ -226,7 +227,8 @@ fn a_client_that_hops_between_two_coordinators_breeds_no_siblings_and_reads_its_
 fn increments_are_exact_and_appended_words_stand_once_whoever_coordinates() {
     for seed in 0..10 {
         simulate(async {
-            let (cluster, mut rng) = (Cluster::start(3, seed).await, Rng::new(seed));
+            let cluster = Cluster::start(3, seed).await;
+            let mut rng = Rng::new(seed);
             let mut words = String::new();
             for round in 1..=30 {
                 match round {
@@ -323,7 +325,8 @@ async fn pop(cluster: &Cluster, at: usize, word: i64) {
 fn a_queue_hands_out_each_word_once_and_in_order_whoever_coordinates() {
     for seed in 0..10 {
         simulate(async {
-            let (cluster, mut rng) = (Cluster::start(3, seed).await, Rng::new(seed));
+            let cluster = Cluster::start(3, seed).await;
+            let mut rng = Rng::new(seed);
             for word in 1..=30 {
                 assert_eq!(
                     cluster.insist(0, STRICT, &format!("RPUSH q {word}")).await,
@@ -581,13 +584,11 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
             let cluster = Cluster::of(config, seed).await;
             assert_eq!(cluster.ask(0, STRICT, "APPEND log a;").await, Reply::Int(2));
             sleep(Duration::from_secs(1)).await;
-            let (region, row) = (
-                Region {
-                    db: Db(0),
-                    partition: Partition(0),
-                },
-                RowKey::head(Db(0), b"log"),
-            );
+            let region = Region {
+                db: Db(0),
+                partition: Partition(0),
+            };
+            let row = RowKey::head(Db(0), b"log");
             let first = cluster.node(0).replica().cell(region, &row).unwrap();
             assert_eq!(cluster.ask(0, STRICT, "APPEND log b;").await, Reply::Int(4));
             sleep(Duration::from_secs(1)).await;

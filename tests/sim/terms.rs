@@ -48,7 +48,8 @@ fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_so
             cluster.part(0, 1, Some(Cut::Refuse));
             cluster.follows(1, 1).await;
             // It has claimed, and nobody else had to grant it.
-            let (partition, node) = (Partition(0), cluster.world.id(cluster.order[1]));
+            let partition = Partition(0);
+            let node = cluster.world.id(cluster.order[1]);
             let number = cluster.node(0).replica().term(partition).number + 1;
             cluster
                 .node(1)
@@ -76,7 +77,8 @@ async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> boo
     while !parted(&cluster) {
         sleep(Duration::from_millis(1)).await;
     }
-    let (partition, node) = (Partition(0), cluster.world.id(cluster.order[1]));
+    let partition = Partition(0);
+    let node = cluster.world.id(cluster.order[1]);
     let number = cluster.node(0).replica().term(partition).number + 1;
     cluster
         .node(1)

@@ -77,12 +77,14 @@ fn what_is_moved_is_in_proportion_to_what_differs() {
             (0..diverged / 2).map(|n| n * 200 + 100),
             &"b".repeat(100),
         );
-        let (before, began) = (world.net.delivered(), Instant::now());
+        let before = world.net.delivered();
+        let began = Instant::now();
         [(0, 1), (1, 0)]
             .iter()
             .for_each(|(from, to)| world.set_cut(*from, *to, None));
         until_equal(&world).await;
-        let (moved, took) = (world.net.delivered() - before, began.elapsed());
+        let moved = world.net.delivered() - before;
+        let took = began.elapsed();
         let per_row = moved / diverged;
         println!(
             "{keys} keys in {partitions} partitions, {diverged} diverged: equal after {took:?}, {moved} bytes moved, \
@@ -122,14 +124,15 @@ fn a_large_cluster_knows_of_a_new_member_within_seconds_and_gossips_little() {
         sleep(Duration::from_secs(10)).await;
         let a_second =
             |bytes: u64, time: Duration| bytes as f64 / nodes as f64 / time.as_secs_f64();
-        let (before, began) = (world.net.delivered(), Instant::now());
+        let before = world.net.delivered();
+        let began = Instant::now();
         sleep(Duration::from_secs(5)).await;
         let idle = a_second(world.net.delivered() - before, began.elapsed());
-        let (before, began) = (world.net.delivered(), Instant::now());
+        let before = world.net.delivered();
+        let began = Instant::now();
         world.join(nodes).await;
-        let (joined, knows) = (world.id(nodes), |at: usize| {
-            world.node(at).unwrap().0.membership().members
-        });
+        let joined = world.id(nodes);
+        let knows = |at: usize| world.node(at).unwrap().0.membership().members;
         while !(0..nodes).all(|at| knows(at).contains_key(&joined)) {
             assert!(
                 began.elapsed() < Duration::from_secs(15),

@@ -136,10 +136,8 @@ fn stay_whole(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range
             sleep(Duration::from_secs(10)).await;
             assert_eq!(check::converged(&world), Ok(()), "seed {seed}");
             for (round, done) in done.iter().enumerate() {
-                let (one, other) = (
-                    ask_of(&world, "a", round).await,
-                    ask_of(&world, "b", round).await,
-                );
+                let one = ask_of(&world, "a", round).await;
+                let other = ask_of(&world, "b", round).await;
                 assert_eq!(one, other, "seed {seed}: both or neither of round {round}");
                 let counted = number(&ask_of(&world, "n", round).await);
                 assert!(
@@ -214,7 +212,8 @@ fn transactions_of_strict_databases_are_whole_or_nothing_and_count_once() {
 
 /// Two owners that do not reach each other, and both reach the third, depose each other again and again.
 fn stay_whole_between_two(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range<u64>) {
-    let (mut acknowledged, mut deposals) = (0, 0);
+    let mut acknowledged = 0;
+    let mut deposals = 0;
     for seed in seeds {
         let before = redynamo::metrics::DEPOSALS.get() + redynamo::metrics::CONFLICTS.get();
         acknowledged += simulate(async {
@@ -245,10 +244,8 @@ fn stay_whole_between_two(quorum: Quorum, databases: StrictDatabases, seeds: std
             sleep(Duration::from_secs(10)).await;
             assert_eq!(check::converged(&world), Ok(()), "seed {seed}");
             for (round, done) in done.iter().enumerate() {
-                let (one, other) = (
-                    ask_of(&world, "a", round).await,
-                    ask_of(&world, "b", round).await,
-                );
+                let one = ask_of(&world, "a", round).await;
+                let other = ask_of(&world, "b", round).await;
                 assert_eq!(one, other, "seed {seed}: both or neither of round {round}");
                 let counted = number(&ask_of(&world, "n", round).await);
                 assert!(

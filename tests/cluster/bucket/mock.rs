@@ -49,10 +49,8 @@ pub struct Mock {
 impl Mock {
     pub fn start(tls: Option<Arc<ServerConfig>>) -> Mock {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let (address, state) = (
-            listener.local_addr().unwrap(),
-            Arc::<Mutex<State>>::default(),
-        );
+        let address = listener.local_addr().unwrap();
+        let state = Arc::<Mutex<State>>::default();
         let endpoint = format!(
             "{}://{address}",
             if tls.is_some() { "https" } else { "http" }

@@ -48,8 +48,10 @@ fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_
         return;
     };
     let mut cluster = Cluster::of(4, PATIENT);
-    let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
-    let (mut wire, file) = (Wire::to(port), dir.path().join("all.rdb"));
+    let port = cluster.nodes[0].port;
+    let dir = tempfile::tempdir().unwrap();
+    let mut wire = Wire::to(port);
+    let file = dir.path().join("all.rdb");
     Writer::new(probe.knows("HEXPIRE")).fill(&mut wire);
     wire.call(&["FUNCTION", "LOAD", LIBRARY]);
     wire.say("DYNAMO.PUT cart - milk");
@@ -76,7 +78,8 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
     const COUNTERS: usize = 16;
     let Some(_) = Redis::start(&[]) else { return };
     let cluster = Cluster::of(3, PATIENT);
-    let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
+    let port = cluster.nodes[0].port;
+    let dir = tempfile::tempdir().unwrap();
     let mut wire = cluster.nodes[1].wire();
     // With keys in all partitions, taking the snapshots lasts for many writes.
     wire.say(&format!(
@@ -175,7 +178,8 @@ fn a_length_that_servers_encode_differently_is_written_for_the_one_that_is_named
         return;
     };
     let cluster = Cluster::of(1, PATIENT);
-    let (port, dir) = (cluster.nodes[0].port, tempfile::tempdir().unwrap());
+    let port = cluster.nodes[0].port;
+    let dir = tempfile::tempdir().unwrap();
     for port in [port, probe.port] {
         Wire::to(port).call(&[
             "XADD",

@@ -36,7 +36,9 @@ fn keys_and_functions_of_a_redis_move_in_and_out_again() {
         (redis.port, cluster.nodes[0].port),
         (cluster.nodes[1].port, redis.port),
     ] {
-        let (mut source, mut target, port) = (Wire::to(from), Wire::to(to), to.to_string());
+        let mut source = Wire::to(from);
+        let mut target = Wire::to(to);
+        let port = to.to_string();
         let mut words = vec![
             "MIGRATE",
             "127.0.0.1",
@@ -68,11 +70,10 @@ fn keys_and_functions_of_a_redis_move_in_and_out_again() {
 
 #[test]
 fn a_key_stays_when_the_target_refuses_it_and_a_login_is_not_shared() {
-    let (source, target) = (
-        Cluster::of(1, &[]),
-        Cluster::of(1, &["--user", "app on >pw +migrate ~app:*"]),
-    );
-    let (mut here, mut there) = (source.nodes[0].wire(), target.nodes[0].wire());
+    let source = Cluster::of(1, &[]);
+    let target = Cluster::of(1, &["--user", "app on >pw +migrate ~app:*"]);
+    let mut here = source.nodes[0].wire();
+    let mut there = target.nodes[0].wire();
     ok(&mut there, &["CONFIG SET requirepass hush"]);
     ok(&mut here, &["SET k v"]);
     let migrate = format!("MIGRATE 127.0.0.1 {} k", target.nodes[0].port);
@@ -114,7 +115,8 @@ fn a_key_stays_when_the_target_refuses_it_and_a_login_is_not_shared() {
 #[test]
 fn a_write_during_a_migration_is_never_lost() {
     let cluster = Cluster::of(1, &[]);
-    let (mut mover, mut writer) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    let mut mover = cluster.nodes[0].wire();
+    let mut writer = cluster.nodes[0].wire();
     for (writes, last_reply, outcome) in [
         (1, "+OK", "OK"),
         (5, "+OK", "ERR a key kept changing"),

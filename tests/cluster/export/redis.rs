@@ -24,7 +24,8 @@ pub fn tool(name: &str) -> Command {
 
 impl Redis {
     pub fn start(words: &[&str]) -> Option<Redis> {
-        let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
+        let [port] = free_ports();
+        let dir = tempfile::tempdir().unwrap();
         let mut command = tool("server");
         command.args([
             "--bind",
@@ -61,10 +62,8 @@ impl Redis {
             checked.status.success() && said.contains("Checksum OK"),
             "{said}"
         );
-        let (dir, name) = (
-            file.parent().unwrap().to_str().unwrap(),
-            file.file_name().unwrap().to_str().unwrap(),
-        );
+        let dir = file.parent().unwrap().to_str().unwrap();
+        let name = file.file_name().unwrap().to_str().unwrap();
         Redis::start(&["--dir", dir, "--dbfilename", name]).unwrap()
     }
 

@@ -79,7 +79,8 @@ fn a_small_change_to_a_large_collection_is_sent_as_one() {
         return;
     };
     let cluster = Cluster::of(1, &[]);
-    let (node, mut wire) = (&cluster.nodes[0], cluster.nodes[0].wire());
+    let node = &cluster.nodes[0];
+    let mut wire = cluster.nodes[0].wire();
     Writer::new(false).fill(&mut wire);
     let_expire();
     ok(
