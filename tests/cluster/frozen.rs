@@ -1,4 +1,5 @@
-//! What the first version wrote and said is still read: a data directory and frames between nodes as they were then.
+//! What earlier versions wrote is still read: a data directory, a configuration file, and frames
+//! between nodes.
 //!
 //! These files are never changed. A new format gets new ones beside them, from
 //! `REDYNAMO_FREEZE=tests/frozen/data-N.tar.gz cargo test --test cluster frozen`.
@@ -118,6 +119,33 @@ fn a_directory_of_the_first_version_is_taken_up() {
     assert_eq!(node.wire().say("GET count"), "43".into());
 }
 
+/// The example file of commit d12b6ca, with every setting switched on.
+fn first_configuration() -> String {
+    let settings: Vec<&str> = include_str!("../frozen/redynamo-1.conf")
+        .split("\n\n")
+        .skip(1)
+        .filter_map(|paragraph| paragraph.lines().last()?.strip_prefix("# "))
+        .collect();
+    assert_eq!(settings.len(), 65);
+    settings.join("\n")
+}
+
+#[test]
+fn a_configuration_file_of_the_first_version_is_taken_up() {
+    let place = tempfile::tempdir().unwrap();
+    unpack("data-2.tar.gz", place.path());
+    let file = place.path().join("redynamo.conf");
+    // One value that is not a default shows that the file was read.
+    let text = first_configuration().replace("slowlog-max-len 128", "slowlog-max-len 77");
+    std::fs::write(&file, text).unwrap();
+    let mut node = Node::new(place.path(), "frozen", &["--partitions", "16"]);
+    node.config_file = Some(file);
+    let mut wire = node.serve().wire();
+    check(&mut wire);
+    let setting = wire.say("CONFIG GET slowlog-max-len");
+    assert_eq!(shown(&setting), "[slowlog-max-len 77]");
+}
+
 fn freeze(place: &Path, archive: &Path) {
     let mut node = Node::new(place, "frozen", &["--partitions", "16"]);
     node.serve();
@@ -153,10 +181,9 @@ fn read_and_write(frames: &str, features: u64) -> usize {
     let mut seen = 0;
     for line in frames.lines() {
         let (kind, hex) = line.split_once(' ').unwrap();
-        let digits = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
         let frame: Bytes = (0..hex.len())
             .step_by(2)
-            .map(digits)
+            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
             .collect::<Vec<u8>>()
             .into();
         let mut again = BytesMut::new();

@@ -53,6 +53,8 @@ pub struct Node {
     pub port: u16,
     pub peer_port: u16,
     pub admin_port: u16,
+    /// A configuration file, which all other settings here override.
+    pub config_file: Option<PathBuf>,
     /// Directives besides those of its place.
     pub words: Vec<String>,
     /// Variables besides those of the test's own environment.
@@ -73,6 +75,7 @@ impl Node {
             port,
             peer_port,
             admin_port,
+            config_file: None,
             words: words.iter().map(|word| (*word).to_owned()).collect(),
             variables: Vec::new(),
             most_files: None,
@@ -90,6 +93,7 @@ impl Node {
             .open(&self.log)
             .unwrap();
         let mut command = self.most_files.map_or_else(program, program_with_files);
+        command.args(&self.config_file);
         command.args(["--bind", "127.0.0.1", "--node-name", &self.name]);
         command.args([
             "--port",
