@@ -97,8 +97,9 @@ impl Plan {
                 "redynamo local: it stays in the foreground, add '&' instead of daemonize".into(),
             ));
         }
-        let node = |index| Node::new(index, &first, &directives, &environment);
-        let nodes = (0..count).map(node).collect::<Result<_, _>>()?;
+        let nodes = (0..count)
+            .map(|index| Node::new(index, &first, &directives, &environment))
+            .collect::<Result<_, _>>()?;
         Ok(Plan {
             nodes,
             stop_timeout: first.config().shutdown_timeout + STOP_TIMEOUT,
@@ -273,8 +274,11 @@ fn too_high(directive: &str) -> Refusal {
 
 /// A word as a shell needs it.
 fn shell_quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c))
+    {
         word.to_owned()
     } else {
         format!("'{}'", word.replace('\'', r"'\''"))

@@ -166,10 +166,10 @@ impl History {
     /// How many commands there were, and how many of them had each outcome: done, not done, unknown.
     pub fn counts(&self) -> (usize, [usize; 3]) {
         let all = self.ops.values().flatten();
-        let of = |outcome| all.clone().filter(|op| op.outcome == outcome).count();
         (
             all.clone().count(),
-            [Outcome::Done, Outcome::NotDone, Outcome::Unknown].map(of),
+            [Outcome::Done, Outcome::NotDone, Outcome::Unknown]
+                .map(|outcome| all.clone().filter(|op| op.outcome == outcome).count()),
         )
     }
 }

@@ -334,8 +334,10 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
 
 /// With nothing going wrong there is one coordinator: no siblings, nothing refused, nothing unknown.
 fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
-    let refused = |op: &&Op| op.outcome != Outcome::Done && op.deed != Deed::Move;
-    if let Some(op) = ops.iter().find(refused) {
+    if let Some(op) = ops
+        .iter()
+        .find(|op| op.outcome != Outcome::Done && op.deed != Deed::Move)
+    {
         return Err(format!("nothing went wrong and yet: {op:?}"));
     }
     let blind = ops.iter().any(|op| matches!(&op.deed, Deed::Put { .. }));

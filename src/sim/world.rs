@@ -152,8 +152,11 @@ impl World {
             return Vec::new();
         };
         let view = node.coordinator.view.load_full();
-        let at = |id: &NodeId| (0..self.len()).find(|at| self.id(*at) == *id);
-        view.ring.owners_of(region).iter().filter_map(at).collect()
+        view.ring
+            .owners_of(region)
+            .iter()
+            .filter_map(|id| (0..self.len()).find(|at| self.id(*at) == *id))
+            .collect()
     }
 
     /// The bug that is planted.

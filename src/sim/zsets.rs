@@ -115,8 +115,10 @@ pub fn check_queue(world: &World, key: &SimKey, ops: &[Op]) -> Result<(), String
 
 /// The index has every member once, where its score says.
 fn check_order(world: &World, key: &[u8], members: &[Element]) -> Result<(), String> {
-    let place = |member: &Element| place_at(place_of(score_of(member, 0)), &member_of(member));
-    let mut wanted: Vec<Bytes> = members.iter().map(place).collect();
+    let mut wanted: Vec<Bytes> = members
+        .iter()
+        .map(|member| place_at(place_of(score_of(member, 0)), &member_of(member)))
+        .collect();
     wanted.sort();
     let indexed = elements_of(world, key, Kind::Zset, Tag::ZSET_INDEX)?;
     let found: Vec<Bytes> = indexed.into_iter().map(|element| element.name).collect();

@@ -144,8 +144,9 @@ fn streams_of_any_length_are_read_together_through_every_node() {
         ("{a}", ELEMENTS),
         ("{a}short", 3),
     ] {
-        let add = |n| request(&["XADD", key, &format!("{n}-0"), "f", &format!("{key} {n}")]);
-        let requests: Vec<Vec<u8>> = (1..=entries).map(add).collect();
+        let requests: Vec<Vec<u8>> = (1..=entries)
+            .map(|n| request(&["XADD", key, &format!("{n}-0"), "f", &format!("{key} {n}")]))
+            .collect();
         assert!(!wire.pipeline(&requests).iter().any(Value::is_error));
     }
     for node in &cluster.nodes {

@@ -225,13 +225,12 @@ pub fn shrink(failing: Report) -> Report {
 
 /// What a violation says, without the keys, values and nodes that it says it of.
 fn kind(violation: &str) -> String {
-    let is_plain = |word: &&str| word.chars().all(|letter| letter.is_ascii_lowercase());
     violation
         .lines()
         .next()
         .unwrap_or_default()
         .split(' ')
-        .filter(is_plain)
+        .filter(|word| word.chars().all(|letter| letter.is_ascii_lowercase()))
         .collect::<Vec<_>>()
         .join(" ")
 }
