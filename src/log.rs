@@ -4,9 +4,10 @@
 //! Redis' four levels are tracing's: debug is TRACE (what happens for each request), verbose is DEBUG, notice is INFO,
 //! warning is WARN and ERROR. Libraries are heard from WARN on only.
 //!
-//! What the levels are for. ERROR: this node does not do its work, and will not by itself. WARN: worth waking somebody, since
-//! data or clients are worse off until something is done. INFO: what one wants to read afterwards. Below: what helps to
-//! find a mistake; only there may keys be named, and values nowhere.
+//! What the levels are for. ERROR: this node does not do its work, and will not by itself. WARN:
+//! worth waking an operator, since data or clients are worse off until something is done. INFO:
+//! what one wants to read afterwards. Below: what helps to find a mistake; only there may keys be
+//! named, and values nowhere.
 //!
 //! Absent: rotation. The file is opened for each line, so that a line goes where the name points after logrotate moved
 //! the old file away; lines are few.
@@ -210,7 +211,8 @@ where
         let mut text = Text::default();
         event.record(&mut text);
         let said = format!("{}{}", text.message, text.fields).replace('"', "'");
-        let (pid, time) = (std::process::id(), timestamp(since));
+        let pid = std::process::id();
+        let time = timestamp(since);
         writeln!(
             line,
             "pid={pid} role=master timestamp=\"{time}\" level={level} message=\"{said}\""
@@ -260,7 +262,9 @@ fn timestamp(since: Duration) -> String {
     let seconds = since.as_secs();
     let (year, month, day) = civil(seconds / 86_400);
     let month = MONTHS.get(month.saturating_sub(1)).copied().unwrap_or("?");
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+    let hour = seconds / 3600 % 24;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!(
         "{day:02} {month} {year:04} {hour:02}:{minute:02}:{second:02}.{:03}",
         since.subsec_millis()

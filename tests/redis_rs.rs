@@ -96,7 +96,7 @@ impl Nodes {
         self.change_layout(|| redis::cmd(order).arg(JOINED).exec(&mut connection).unwrap());
     }
 
-    /// Does something that changes who owns what, and waits until it is so.
+    /// Runs `change`, and waits until the new layout is in force.
     fn change_layout(&self, change: impl FnOnce()) {
         let before = self.layout().0;
         change();
@@ -139,11 +139,9 @@ impl Nodes {
     }
 
     fn start(count: u16, words: impl FnOnce(&mut Command) -> &mut Command) -> Nodes {
-        let (base, modes, dir) = (
-            free_ports(count),
-            free_ports(count),
-            tempfile::tempdir().unwrap(),
-        );
+        let base = free_ports(count);
+        let modes = free_ports(count);
+        let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
         if count > 1 {
             command.args([
@@ -177,7 +175,7 @@ impl Nodes {
             lines.any(|line| line.contains(ready)),
             "the nodes ended before they were ready"
         );
-        // Somebody has to read on, or they block.
+        // The output must be drained, or the nodes block.
         std::thread::spawn(move || lines.for_each(drop));
         let modes = if count > 1 {
             (modes..modes + count).collect()
@@ -498,7 +496,8 @@ const KEYS: usize = 99;
 /// How long clients write before and after a node's end.
 const BEFORE: Duration = Duration::from_millis(700);
 const AFTER: Duration = Duration::from_secs(4);
-/// Between two writes. Who writes without a pause runs into a dead node many times before anybody can tell it.
+/// The pause between two writes. A client that writes without a pause runs into a dead node many
+/// times before another node can tell it.
 const PACE: Duration = Duration::from_millis(25);
 /// The library does not ask for the slots when a node refuses its connections, but only when another node tells it to: until
 /// then each write for the dead one fails. That so many come in a row, of which every third is for it, is no accident.
@@ -534,7 +533,9 @@ fn a_cluster_client_goes_on_when_a_node_dies() {
         .unwrap()
         .get_connection()
         .unwrap();
-    let (mut seen, began, mut killed) = (Seen::nothing(&nodes), Instant::now(), false);
+    let mut seen = Seen::nothing(&nodes);
+    let began = Instant::now();
+    let mut killed = false;
     for n in 0.. {
         if !killed && began.elapsed() > BEFORE {
             nodes.kill(2);
@@ -587,7 +588,9 @@ async fn an_asynchronous_cluster_client_goes_on_when_a_node_dies() {
     let nodes = Nodes::three();
     let client = redis::cluster::ClusterClient::new(nodes.cluster()).unwrap();
     let mut connection = client.get_async_connection().await.unwrap();
-    let (mut seen, began, mut killed) = (Seen::nothing(&nodes), Instant::now(), false);
+    let mut seen = Seen::nothing(&nodes);
+    let began = Instant::now();
+    let mut killed = false;
     for n in 0.. {
         if !killed && began.elapsed() > BEFORE {
             nodes.kill(2);

@@ -22,7 +22,7 @@ const LOOK: Duration = Duration::from_millis(500);
 /// What starting, joining and catching up may take.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Three nodes, all owners of everything. They end with this value.
+/// Three nodes, all owners of everything. They are stopped on drop.
 pub struct Cluster {
     home: tempfile::TempDir,
     /// Of each node: for clients, for peers, for /metrics.
@@ -272,10 +272,13 @@ pub fn key_of(at: u64) -> Vec<u8> {
 
 /// Writes a value under every one of these keys, at the nodes with these ports.
 pub async fn fill(keys: impl Iterator<Item = u64>, value: &[u8], ports: &[u16]) {
-    let (keys, written) = (keys.collect::<Vec<u64>>(), Arc::new(AtomicU64::new(0)));
+    let keys = keys.collect::<Vec<u64>>();
+    let written = Arc::new(AtomicU64::new(0));
     let workers = LOADERS * ports.len();
     let tasks = (0..workers).map(|worker| {
-        let (port, value, written) = (ports[worker % ports.len()], value.to_vec(), written.clone());
+        let port = ports[worker % ports.len()];
+        let value = value.to_vec();
+        let written = written.clone();
         let mine: Vec<u64> = keys.iter().copied().skip(worker).step_by(workers).collect();
         tokio::spawn(async move {
             let mut wire = Wire::open(port).await.unwrap();

@@ -35,7 +35,7 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 /// How long one such question may take.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Settings that every node must have for itself: whoever gives one to all of them is told so.
+/// Settings that each node needs its own value of, so one value for all nodes is refused.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Environment variables that must not reach the nodes: the plan has read them.
 const PLANNED: [&str; 6] = [
@@ -72,8 +72,8 @@ struct Node {
 }
 
 impl Plan {
-    /// A plan of `count` nodes. Directives and environment are those of the first node, as far as a node has something
-    /// for itself; ports of the next ones follow.
+    /// Plans `count` nodes. Per-node settings in directives and environment apply to the first
+    /// node; the others get the ports that follow.
     pub fn new(
         count: u16,
         directives: Vec<String>,
@@ -97,8 +97,9 @@ impl Plan {
                 "redynamo local: it stays in the foreground, add '&' instead of daemonize".into(),
             ));
         }
-        let node = |index| Node::new(index, &first, &directives, &environment);
-        let nodes = (0..count).map(node).collect::<Result<_, _>>()?;
+        let nodes = (0..count)
+            .map(|index| Node::new(index, &first, &directives, &environment))
+            .collect::<Result<_, _>>()?;
         Ok(Plan {
             nodes,
             stop_timeout: first.config().shutdown_timeout + STOP_TIMEOUT,
@@ -273,8 +274,11 @@ fn too_high(directive: &str) -> Refusal {
 
 /// A word as a shell needs it.
 fn shell_quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
+    if !word.is_empty()
+        && word
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c))
+    {
         word.to_owned()
     } else {
         format!("'{}'", word.replace('\'', r"'\''"))
@@ -352,7 +356,8 @@ impl<'p> Cluster<'p> {
     fn start(plan: &'p Plan, program: &'p [String], output: Output) -> Result<Cluster<'p>, String> {
         let (died, deaths) = unbounded_channel();
         let kill = watch::Sender::new(false);
-        let (lifelines, readers) = (Vec::new(), Vec::new());
+        let lifelines = Vec::new();
+        let readers = Vec::new();
         let mut cluster = Cluster {
             plan,
             program,

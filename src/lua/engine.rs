@@ -49,7 +49,7 @@ pub fn run(run: &ScriptInput, host: &mut dyn ScriptHost) -> Reply {
 /// Compiles a script.
 ///
 /// # Errors
-/// What is wrong with it, as Redis says it.
+/// The compile error, in Redis' words.
 pub fn check(program: &Program) -> Result<(), String> {
     let mut failed = Ok(());
     with_engine(|engine| {
@@ -158,7 +158,7 @@ struct Compiled {
     size: usize,
 }
 
-/// What a text has become.
+/// A compiled script or a loaded library.
 #[derive(Clone)]
 enum Made {
     /// A script.
@@ -180,11 +180,9 @@ impl Engine {
     fn new() -> mlua::Result<Engine> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        let (json, watch, protocol) = (
-            Json::default(),
-            Rc::<Watch>::default(),
-            Rc::<Cell<Protocol>>::default(),
-        );
+        let json = Json::default();
+        let watch = Rc::<Watch>::default();
+        let protocol = Rc::<Cell<Protocol>>::default();
         let native = native(&lua, &json, &watch, &protocol)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (launch, load_library): (Function, Function) = prelude.call(&native)?;
@@ -211,12 +209,13 @@ impl Engine {
             return Ok(known.made.clone());
         }
         let code = program.text.get(program.code..).unwrap_or_default();
-        let made = match is_library {
-            true => Made::Library(self.loaded(code)?),
-            false => Made::Script(
+        let made = if is_library {
+            Made::Library(self.loaded(code)?)
+        } else {
+            Made::Script(
                 compile(&self.lua, code, "@user_script")
                     .map_err(|why| format!("ERR Error compiling script (new function): {why}"))?,
-            ),
+            )
         };
         self.compiled.insert(
             program.sha.clone(),
@@ -322,9 +321,10 @@ impl Engine {
                 may_give_many,
             ))
         })?;
-        match done {
-            true => to_reply(&value, self.protocol.get()),
-            false => Ok(Reply::Error(error_text(&value, run))),
+        if done {
+            to_reply(&value, self.protocol.get())
+        } else {
+            Ok(Reply::Error(error_text(&value, run)))
         }
     }
 
@@ -347,10 +347,8 @@ impl Engine {
             [marker, count, Value::Table(list)] if is(marker, &self.many) => {
                 // One after the other: there may not be room for references to all of them either.
                 let given = |at: usize| list.raw_get(at).unwrap_or(Value::Nil);
-                let (asks, count) = (
-                    is(&given(1), &self.native),
-                    number(count).unwrap_or(0.0) as usize,
-                );
+                let asks = is(&given(1), &self.native);
+                let count = number(count).unwrap_or(0.0) as usize;
                 (asks, arguments((1 + usize::from(asks)..=count).map(given)))
             }
             _ => {
@@ -435,11 +433,9 @@ fn error_text(value: &Value, run: &ScriptInput) -> Bytes {
         };
         return format!("ERR Error running script {}, {said}", name(run)).into();
     };
-    let (mut said, source, line) = (
-        text(table, "err"),
-        text(table, "source"),
-        text(table, "line"),
-    );
+    let mut said = text(table, "err");
+    let source = text(table, "source");
+    let line = text(table, "line");
     if !source.is_empty() && !line.is_empty() {
         said.extend(format!(" script: {}, on ", name(run)).bytes());
         said.extend([source, b":".to_vec(), line, b".".to_vec()].concat());

@@ -1,4 +1,4 @@
-//! `cjson`, as far as its answers go: what it makes of a value, and what of a text.
+//! `cjson`: encodes and decodes JSON with the results of Redis' library.
 //!
 //! The order of an object's members is that of Lua's table, so it is that of Redis as well. Numbers are written with 14
 //! digits, and read as C does: also `0x10`, `inf` and `nan`, unless a script forbids it.
@@ -26,7 +26,7 @@ struct Settings {
     decode_invalid: bool,
 }
 
-/// What to write for a number that is none.
+/// How NaN and infinities are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Invalid {
     Refuse,
@@ -49,7 +49,7 @@ const DEFAULT: Settings = Settings {
 /// Deepest nesting, whatever a script sets: each level takes room on the stack of the thread.
 const MAX_DEPTH: i64 = 200;
 
-/// What one script sets is not for the next.
+/// The library's settings, which are reset between scripts.
 #[derive(Clone, Default)]
 pub(super) struct Json(Rc<Cell<Option<Settings>>>);
 
@@ -114,7 +114,9 @@ impl Json {
     fn settings_of_encoding(&self, lua: &Lua, table: &Table) -> mlua::Result<()> {
         let json = self.clone();
         library(lua, table, "encode_sparse_array", move |_, args| {
-            let (convert, ratio, safe) = (args.front(), args.get(1), args.get(2));
+            let convert = args.front();
+            let ratio = args.get(1);
+            let safe = args.get(2);
             if let Some(convert) = truth(convert, "encode_sparse_array")? {
                 json.set(|settings| settings.sparse_convert = convert);
             }
@@ -233,16 +235,17 @@ fn integer(
         }
     };
     let whole = value as i64;
-    match (least..=most).contains(&whole) {
-        true => Ok(Some(whole)),
-        false => Err(format!(
-            "bad argument #1 to '{name}' (expected integer between {least} and {most})"
+    if (least..=most).contains(&whole) {
+        Ok(Some(whole))
+    } else {
+        Err(
+            format!("bad argument #1 to '{name}' (expected integer between {least} and {most})")
+                .into(),
         )
-        .into()),
     }
 }
 
-/// Writes a value down.
+/// Encodes a value as JSON.
 struct Writer {
     settings: Settings,
     out: Vec<u8>,
@@ -314,7 +317,8 @@ impl Writer {
 
     /// How many elements an array has; none for what is no array.
     fn length(&self, table: &Table) -> Result<Option<i64>, Failure> {
-        let (mut highest, mut count) = (0_i64, 0_i64);
+        let mut highest = 0_i64;
+        let mut count = 0_i64;
         for pair in table.pairs::<Value, Value>() {
             let at = match pair?.0 {
                 Value::Integer(at) => at as f64,
@@ -335,9 +339,10 @@ impl Writer {
         } = self.settings;
         if sparse_ratio > 0 && highest > count.saturating_mul(sparse_ratio) && highest > sparse_safe
         {
-            return match sparse_convert {
-                true => Ok(None),
-                false => Err("Cannot serialise table: excessively sparse array".into()),
+            return if sparse_convert {
+                Ok(None)
+            } else {
+                Err("Cannot serialise table: excessively sparse array".into())
             };
         }
         Ok(Some(highest))
@@ -384,7 +389,7 @@ fn cannot(value: &Value, why: &str) -> Failure {
     .into()
 }
 
-/// A word of the text.
+/// A token of JSON text.
 enum Token {
     Object,
     ObjectEnd,
@@ -553,13 +558,14 @@ impl Reader<'_> {
 
     fn descend(&mut self) -> Result<(), Failure> {
         self.depth += 1;
-        match self.depth > self.settings.decode_depth.min(MAX_DEPTH) {
-            true => Err(format!(
+        if self.depth > self.settings.decode_depth.min(MAX_DEPTH) {
+            Err(format!(
                 "Found too many nested data structures ({}) at character {}",
                 self.depth, self.at
             )
-            .into()),
-            false => Ok(()),
+            .into())
+        } else {
+            Ok(())
         }
     }
 

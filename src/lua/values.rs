@@ -74,14 +74,15 @@ fn single(lua: &Lua, name: &str, value: Value) -> mlua::Result<Value> {
 
 /// An error as scripts see it: its first word is its code, and what has none gets one.
 pub(super) fn error(lua: &Lua, text: &[u8]) -> mlua::Result<Value> {
-    let text = match text.contains(&b' ') {
-        true => lua.create_string(text)?,
-        false => lua.create_string([b"ERR ", text].concat())?,
+    let text = if text.contains(&b' ') {
+        lua.create_string(text)?
+    } else {
+        lua.create_string([b"ERR ", text].concat())?
     };
     single(lua, "err", Value::String(text))
 }
 
-/// More bytes than a reply takes as a value, if that is easily told.
+/// An upper bound on the bytes that a reply takes as a Lua value; `usize::MAX` if none is cheap.
 pub(super) fn most_taken(reply: &Reply) -> usize {
     const VALUE: usize = 128;
     match reply {
@@ -95,7 +96,7 @@ pub(super) fn most_taken(reply: &Reply) -> usize {
     }
 }
 
-/// A command's reply as a script sees it that speaks `protocol`.
+/// Converts a command's reply to the value that a script using `protocol` sees.
 pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::Result<Value> {
     let rich = protocol == Protocol::Resp3;
     let string = |text: &[u8]| lua.create_string(text).map(Value::String);
@@ -190,7 +191,7 @@ fn put(table: &Table, key: Value, value: Value) -> mlua::Result<()> {
     }
 }
 
-/// What a script answers as a reply. `protocol` is what it speaks with commands.
+/// Converts a script's result to a reply. `protocol` is the one that the script uses for commands.
 pub(super) fn to_reply(value: &Value, protocol: Protocol) -> mlua::Result<Reply> {
     to_reply_at(value, protocol, 0, &mut 0)
 }
@@ -216,9 +217,10 @@ fn to_reply_at(
 
 /// As C turns a double into an integer on x86: what does not fit is the least there is.
 fn truncated(number: f64) -> i64 {
-    match number.abs() < 9_223_372_036_854_775_808.0 {
-        true => number as i64,
-        false => i64::MIN,
+    if number.abs() < 9_223_372_036_854_775_808.0 {
+        number as i64
+    } else {
+        i64::MIN
     }
 }
 

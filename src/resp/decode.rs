@@ -39,7 +39,8 @@ pub struct Limits {
     pub max_arguments: usize,
     /// Longest line: an inline request, or the header of an array or bulk. In bytes.
     pub max_inline: usize,
-    /// Whether the client has proved who it is, or need not. Others get small limits, and errors that say why.
+    /// Whether the client has authenticated, or need not. Others get small limits, and errors that
+    /// say why.
     pub authenticated: bool,
 }
 
@@ -59,18 +60,19 @@ impl Limits {
     /// Most arguments, and the longest, of what needs no closer look.
     #[inline]
     fn ordinary(&self) -> (usize, usize) {
-        match self.authenticated {
-            true => (self.max_arguments, self.max_bulk),
-            false => (
+        if self.authenticated {
+            (self.max_arguments, self.max_bulk)
+        } else {
+            (
                 self.max_arguments.min(MAX_ARGUMENTS_UNAUTHENTICATED),
                 self.max_bulk.min(MAX_BULK_UNAUTHENTICATED),
-            ),
+            )
         }
     }
 }
 
-/// Why a client's bytes are no request. The caller answers [`ProtocolError::reply`] and closes the connection: what
-/// follows has no meaning.
+/// Why a client's bytes are not a valid request. The caller answers [`ProtocolError::reply`] and
+/// closes the connection: what follows has no meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     /// An array's count is no number, or too large.
@@ -424,8 +426,9 @@ mod tests {
         wire: &[u8],
         size: usize,
     ) -> (Vec<Vec<Bytes>>, Option<ProtocolError>) {
-        let (mut decoder, mut buffer, mut requests) =
-            (Decoder::new(limits), BytesMut::new(), Vec::new());
+        let mut decoder = Decoder::new(limits);
+        let mut buffer = BytesMut::new();
+        let mut requests = Vec::new();
         for piece in wire.chunks(size) {
             buffer.extend_from_slice(piece);
             loop {
@@ -633,10 +636,8 @@ mod tests {
 
     #[test]
     fn a_half_received_request_is_held_and_counted() {
-        let (mut decoder, mut buffer) = (
-            Decoder::new(Limits::default()),
-            BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe"),
-        );
+        let mut decoder = Decoder::new(Limits::default());
+        let mut buffer = BytesMut::from("*3\r\n$3\r\nSET\r\n$5\r\nhe");
         assert_eq!(decoder.decode(&mut buffer), Ok(None));
         assert_eq!(
             (decoder.held(), &buffer[..]),
@@ -652,7 +653,8 @@ mod tests {
 
     #[test]
     fn an_announced_bulk_gets_room_only_as_it_comes() {
-        let (mut decoder, mut buffer) = (Decoder::new(Limits::default()), BytesMut::new());
+        let mut decoder = Decoder::new(Limits::default());
+        let mut buffer = BytesMut::new();
         buffer.extend_from_slice(b"*1\r\n$500000000\r\n");
         while buffer.len() < 1 << 20 {
             assert_eq!(decoder.decode(&mut buffer), Ok(None));

@@ -1,7 +1,7 @@
-//! Clients of hashes: they write fields, remove them, and have them end, one by one or with the whole hash.
+//! Clients of hashes: they write fields, remove them, and expire them singly or with the hash.
 //!
-//! Every field is written once. What was acknowledged is there unless somebody removed it or had it end; what was removed, or
-//! has ended, stays away.
+//! Every field is written once. What was acknowledged is there unless a client removed it or had it
+//! end; what was removed, or has ended, stays away.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::resp::Reply;
 
 impl SimClient {
     pub(super) async fn on_fields(&mut self, key: SimKey) {
-        let (field, ms) = (self.value(), 20 + self.rng.below(400));
+        let field = self.value();
+        let ms = 20 + self.rng.below(400);
         match self.rng.below(16) {
             0..=6 => {
                 self.send(Db(0), &[b"HSET", &key, &field, b"1"], &key, |_| {
@@ -24,7 +25,8 @@ impl SimClient {
                 .await;
             }
             7..=8 => {
-                let (began, ms) = (self.history.lock().moment(), ms.to_string());
+                let began = self.history.lock().moment();
+                let ms = ms.to_string();
                 let set: [&[u8]; 8] = [
                     b"HSETEX",
                     &key,
@@ -51,7 +53,7 @@ impl SimClient {
         }
     }
 
-    /// Removes a field that is there, as far as somebody says, or has it end.
+    /// Removes a field that `HRANDFIELD` names, or makes it expire.
     async fn remove_field(&mut self, key: SimKey, ms: u64) {
         let Reply::Bulk(field) = self.ask(Db(0), &[b"HRANDFIELD", &key]).await.reply else {
             return;

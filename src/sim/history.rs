@@ -68,7 +68,7 @@ pub enum Deed {
 /// A command on one key.
 #[derive(Debug, Clone)]
 pub struct Op {
-    /// Who sent it.
+    /// The client that sent the command.
     pub client: usize,
     /// When it was sent and when its outcome was known: places in the order of all such moments.
     pub began: u64,
@@ -83,7 +83,7 @@ pub struct Op {
 }
 
 impl Op {
-    /// What it wrote.
+    /// The value that the command wrote.
     pub fn value(&self) -> Option<&Bytes> {
         match &self.deed {
             Deed::Set(value) | Deed::Put { value, .. } => Some(value),
@@ -95,7 +95,8 @@ impl Op {
         self.outcome != Outcome::NotDone
     }
 
-    /// Whether it was over before `moment`. What is not known may happen at any later time.
+    /// Whether the command was over before `moment`. One of unknown outcome may act at any later
+    /// time.
     pub(super) fn was_over(&self, moment: u64) -> bool {
         self.outcome != Outcome::Unknown && self.ended < moment
     }
@@ -165,10 +166,10 @@ impl History {
     /// How many commands there were, and how many of them had each outcome: done, not done, unknown.
     pub fn counts(&self) -> (usize, [usize; 3]) {
         let all = self.ops.values().flatten();
-        let of = |outcome| all.clone().filter(|op| op.outcome == outcome).count();
         (
             all.clone().count(),
-            [Outcome::Done, Outcome::NotDone, Outcome::Unknown].map(of),
+            [Outcome::Done, Outcome::NotDone, Outcome::Unknown]
+                .map(|outcome| all.clone().filter(|op| op.outcome == outcome).count()),
         )
     }
 }
@@ -322,7 +323,7 @@ fn only_what_was_written(ops: &[Op], last: &BTreeSet<Bytes>, meet: bool) -> Resu
     Ok(())
 }
 
-/// Numbers that a counter gives, all by INCR: none is given twice, and whoever asks later is given a higher one.
+/// Checks the results of INCR: no number is given twice, and a later call gets a higher one.
 pub fn check_numbers(ops: &[Op], last: i64) -> Result<(), String> {
     let number = |op: &Op| match op.deed {
         Deed::Number(number) => Some((number, op.began, op.ended)),
@@ -395,7 +396,8 @@ pub fn check_appends(ops: &[Op], last: &BTreeSet<Bytes>, exact: bool) -> Result<
 
 /// Counters: all that was acknowledged counts once, what is unknown at most once, and what was taken is not there.
 pub fn check_counter(ops: &[Op], last: i64) -> Result<(), String> {
-    let (mut least, mut most) = (0i64, 0i64);
+    let mut least = 0i64;
+    let mut most = 0i64;
     for op in ops.iter().filter(|op| op.happened()) {
         let certain = op.is_acknowledged();
         match op.deed {
@@ -433,7 +435,8 @@ mod tests {
 
     #[test]
     fn what_a_command_tried_may_be_read_until_it_was_told_that_it_did_nothing() {
-        let (value, nothing) = (Bytes::from_static(b"a"), BTreeSet::new());
+        let value = Bytes::from_static(b"a");
+        let nothing = BTreeSet::new();
         let with = |read: (u64, u64)| {
             [
                 op(2, 5, Deed::Try(value.clone())),

@@ -24,22 +24,20 @@ pub struct Operators {
     pub spares: usize,
     /// Other values that N may take.
     pub replicas: Vec<u8>,
-    /// The same for the N that the second database has for itself.
+    /// Other values that the second database's own N may take.
     pub second: Vec<u8>,
 }
 
 impl Operators {
-    /// Draws them, without taking anything from the stream of chance that all else depends on. Quorums that meet go on
-    /// doing so: nothing that a run promises hangs on when a layout changes.
+    /// Draws the changes without advancing `rng`, on which all else depends. Quorums that overlap
+    /// go on doing so: no promise of a run depends on when a layout changes.
     pub fn draw(config: &SimConfig, rng: &Rng) -> Operators {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x1a40);
         if rng.chance(0.4) {
             return Operators::default();
         }
-        let (read, write) = (
-            usize::from(config.options.read_quorum),
-            usize::from(config.options.write_quorum),
-        );
+        let read = usize::from(config.options.read_quorum);
+        let write = usize::from(config.options.write_quorum);
         let fits = |owners: usize| {
             let meets = |sum: usize| (sum > owners) == (sum > config.owners());
             owners >= read.max(write) && meets(read + write) && meets(2 * write)
@@ -107,7 +105,7 @@ impl World {
         }
     }
 
-    /// Whether somebody knows that a machine's node was removed.
+    /// Whether any node knows that a machine's node was removed.
     pub fn is_removed(&self, at: usize) -> bool {
         let knows = |node: &Node| {
             node.membership()
@@ -209,11 +207,16 @@ impl World {
             .filter(|id| latest.member(*id).is_none());
         let placeless: Vec<NodeId> = placeless.collect();
         let agrees = latest.hash() == other.membership().latest().hash();
-        let (changes, leaves) = (members.layouts.change().is_some(), node.is_leaving());
+        let changes = members.layouts.change().is_some();
+        let leaves = node.is_leaving();
         let rests = !changes && !leaves && agrees && gone.is_empty() && placeless.is_empty();
         (!rests).then(|| {
-            let (me, version, ready) = (node.me, latest.version(), node.is_ready());
-            let (waits, left, staged) = (members.waits_for(), members.left().len(), members.staged());
+            let me = node.me;
+            let version = latest.version();
+            let ready = node.is_ready();
+            let waits = members.waits_for();
+            let left = members.left().len();
+            let staged = members.staged();
             format!(
                 "{me}, ready {ready}, leaves {leaves}: layout {version}, agrees {agrees}, changes {changes}, waits for \
                  {waits:?} in {left} partitions; gone {gone:?}, placeless {placeless:?}, staged {staged:?}"
@@ -289,8 +292,10 @@ impl Source {
                 continue;
             }
             let staying = self.world.staying();
-            let (one, what) = (self.rng.pick(&staying).copied(), self.rng.below(10));
-            let (weight, other) = (self.rng.below(4) as u32, self.rng.pick(&replicas).copied());
+            let one = self.rng.pick(&staying).copied();
+            let what = self.rng.below(10);
+            let weight = self.rng.below(4) as u32;
+            let other = self.rng.pick(&replicas).copied();
             let (Some(one), true) = (one, acts) else {
                 continue;
             };
@@ -317,7 +322,7 @@ impl Source {
         }
     }
 
-    /// Has a database get other owners than those who have it now: another N, or all that one of them has goes to others.
+    /// Changes the owners of a database: by another N, or by moving all that `owner` has to others.
     pub(super) fn take_from(&mut self, owner: usize, db: Db) {
         let second = self.world.config.operators.second.clone();
         if db == Db(1) && !second.is_empty() {

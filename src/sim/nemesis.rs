@@ -26,7 +26,7 @@ pub(super) struct Source {
     faults: u16,
 }
 
-/// Lets things go wrong until the returned set is dropped.
+/// Injects faults until the returned set is dropped.
 pub fn unleash(world: &Arc<World>) -> JoinSet<()> {
     let Faults {
         crashes,
@@ -247,7 +247,9 @@ impl Source {
         } = self.world.config.faults.weather;
         loop {
             let mut part = |worst: f64| worst * self.rng.below(101) as f64 / 100.0;
-            let (loss, duplication, reordering) = (part(loss), part(duplication), part(reordering));
+            let loss = part(loss);
+            let duplication = part(duplication);
+            let reordering = part(reordering);
             let delay_ms = 1 + self.rng.below(delay_ms);
             if self.acts() {
                 self.world.net.set_weather(Weather {
@@ -311,7 +313,7 @@ impl Source {
         self.rng.below(self.world.len() as u64) as usize
     }
 
-    /// What its latest fault is called among cuts.
+    /// The number by which the network knows the cuts of this source's latest fault.
     pub(super) fn name(&self) -> u64 {
         (u64::from(self.number) << 16) + u64::from(self.faults)
     }

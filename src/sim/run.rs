@@ -36,7 +36,7 @@ const HEALING: Duration = Duration::from_secs(60);
 const LARGE: u64 = 10_000;
 const MOVING_A_MEMBER: Duration = Duration::from_millis(5);
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
     /// Its seed.
@@ -61,7 +61,7 @@ pub struct Report {
     pub named_faults: Vec<FaultName>,
 }
 
-/// What a run is to be besides its seed.
+/// The options of a run besides its seed.
 #[derive(Debug, Clone, Default)]
 pub struct Choice {
     /// A bug to plant.
@@ -139,7 +139,9 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     let ops = history.lock().counts();
     let refusals = history.lock().refusals().clone();
     let simulated = began.elapsed();
-    let (config, faults, named_faults) = (world.config.clone(), world.faults(), world.happened());
+    let config = world.config.clone();
+    let faults = world.faults();
+    let named_faults = world.happened();
     Report {
         seed,
         config,
@@ -186,7 +188,7 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
         .collect();
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| format!("a client ended badly: {error}"))?;
-        // Who still waits for an answer gets it in whatever weather there is.
+        // Clients that still wait for an answer get it while the faults go on.
     }
     drop(faults);
     Ok(())
@@ -279,10 +281,8 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             }
         }
         Some(b's' | b'f') => {
-            let (follow, meet) = (
-                config.all_follow(),
-                config.all_follow() && config.reads_meet(0),
-            );
+            let follow = config.all_follow();
+            let meet = config.all_follow() && config.reads_meet(0);
             check_plain(ops, &last, &world.oracle.lock(), meet)?;
             check_order(ops, &last, follow, meet)
         }
@@ -334,8 +334,10 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
 
 /// With nothing going wrong there is one coordinator: no siblings, nothing refused, nothing unknown.
 fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
-    let refused = |op: &&Op| op.outcome != Outcome::Done && op.deed != Deed::Move;
-    if let Some(op) = ops.iter().find(refused) {
+    if let Some(op) = ops
+        .iter()
+        .find(|op| op.outcome != Outcome::Done && op.deed != Deed::Move)
+    {
         return Err(format!("nothing went wrong and yet: {op:?}"));
     }
     let blind = ops.iter().any(|op| matches!(&op.deed, Deed::Put { .. }));

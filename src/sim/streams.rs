@@ -117,7 +117,7 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
         .map(|(key, _)| key.clone())
         .filter(|key| key.starts_with(b"x"))
         .collect();
-    // Who was there at first may have left.
+    // The founding nodes may have left.
     let Some(at) = world.members().into_iter().next() else {
         return;
     };
@@ -150,7 +150,8 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
                 wrote,
             } = ask(world, at, Db(0), args).await;
             let mut history = history.lock();
-            let (ended, deed) = (history.moment(), deliver(&entries_of(&reply)));
+            let ended = history.moment();
+            let deed = deliver(&entries_of(&reply));
             history.note(
                 &key,
                 Op {

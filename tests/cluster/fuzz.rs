@@ -161,7 +161,8 @@ fn play(port: u16, seed: u64, requests: u64) -> u64 {
             .iter()
             .try_for_each(|bytes| writer.write_all(&bytes))
     });
-    let (mut errors, mut sent) = (0, 0);
+    let mut errors = 0;
+    let mut sent = 0;
     while sent < requests {
         let batch: Vec<Vec<u8>> = (0..BATCH).map(|_| author.request()).collect();
         let marker = format!("end of batch {sent} of seed {seed}");
@@ -240,7 +241,7 @@ fn spoil(port: u16, seed: u64) {
     }
 }
 
-/// Makes things up.
+/// Generates random requests.
 struct Author {
     rng: Rng,
     /// Contexts that nodes gave.
@@ -531,7 +532,7 @@ impl Author {
         }
     }
 
-    /// The same bytes, whole or in pieces.
+    /// Leaves `bytes` whole, or cuts them into pieces of random size.
     fn pieces(&mut self, bytes: Vec<u8>) -> Vec<Vec<u8>> {
         let most = match self.rng.below(20) {
             0 => 3,
@@ -539,7 +540,8 @@ impl Author {
             4..8 => 5_000,
             _ => return vec![bytes],
         };
-        let (mut pieces, mut rest) = (Vec::new(), &bytes[..]);
+        let mut pieces = Vec::new();
+        let mut rest = &bytes[..];
         while !rest.is_empty() {
             // Long ones would take for ever in steps of three.
             let most = if pieces.len() < 1_000 { most } else { 5_000 };

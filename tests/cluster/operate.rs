@@ -65,11 +65,14 @@ impl Turnstile {
     fn before(node: u16, word: &'static str) -> Turnstile {
         let [port] = free_ports();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
-        let ((say_held, held), (go, wait), (say_gone, gone)) = (channel(), channel(), channel());
+        let (say_held, held) = channel();
+        let (go, wait) = channel();
+        let (say_gone, gone) = channel();
         thread::spawn(move || {
             let (mut client, _) = listener.accept().unwrap();
             let mut node = TcpStream::connect((Ipv4Addr::LOCALHOST, node)).unwrap();
-            let (mut answers, mut back) = (node.try_clone().unwrap(), client.try_clone().unwrap());
+            let mut answers = node.try_clone().unwrap();
+            let mut back = client.try_clone().unwrap();
             thread::spawn(move || std::io::copy(&mut answers, &mut back));
             let mut some = [0; 4096];
             while let Some(read) = client.read(&mut some).ok().filter(|read| *read > 0) {
@@ -204,7 +207,7 @@ impl Told {
             .unwrap_or_else(|error| panic!("{line}: {error} in {}", told.said))
     }
 
-    /// The same as [`Told::did`], as soon as a node that was killed is taken for dead.
+    /// Runs [`Told::did`] as soon as a killed node is taken for dead.
     fn did_when_dead(cluster: &Cluster, line: &str, wanted: &str) -> Told {
         let began = Instant::now();
         while Told::of(cluster, &line.replace(" --yes", ""))
@@ -218,7 +221,7 @@ impl Told {
     }
 }
 
-/// The same as `redynamo status`, for whoever has redis-cli only.
+/// The lines of `DYNAMO.STATUS`, which is `redynamo status` for users of redis-cli.
 fn status(cluster: &Cluster) -> Vec<String> {
     cluster.nodes[1]
         .wire()
@@ -347,11 +350,13 @@ fn a_change_that_is_asked_for_during_another_one_comes_next() {
         let mut fourth = Node::new(parent.path(), "node-4", &["--join", &first]);
         fourth.serve();
         if round == 1 {
-            // Who asks at once is not told that nothing happens, only since the others do not know the new node yet.
+            // Asked at once, before the others know the new node, `transfers` must not say that
+            // nothing happens.
             Told::did(&cluster, "transfers", IN_FORCE);
             assert!(owned(&cluster, "node-4") > 0);
         }
-        let (began, mut wire) = (Instant::now(), cluster.nodes[0].wire());
+        let began = Instant::now();
+        let mut wire = cluster.nodes[0].wire();
         while *wire.say("DYNAMO.LAYOUT").field("change") == Value::Nil
             && owned(&cluster, "node-4") <= 0
         {

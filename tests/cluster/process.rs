@@ -46,13 +46,15 @@ pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
     ports.try_into().unwrap()
 }
 
-/// A node's place: its directory, ports and words. It runs or not.
+/// A node's directory, ports and arguments, and its process while it runs.
 pub struct Node {
     pub name: String,
     pub dir: PathBuf,
     pub port: u16,
     pub peer_port: u16,
     pub admin_port: u16,
+    /// A configuration file, which all other settings here override.
+    pub config_file: Option<PathBuf>,
     /// Directives besides those of its place.
     pub words: Vec<String>,
     /// Variables besides those of the test's own environment.
@@ -73,6 +75,7 @@ impl Node {
             port,
             peer_port,
             admin_port,
+            config_file: None,
             words: words.iter().map(|word| (*word).to_owned()).collect(),
             variables: Vec::new(),
             most_files: None,
@@ -90,6 +93,7 @@ impl Node {
             .open(&self.log)
             .unwrap();
         let mut command = self.most_files.map_or_else(program, program_with_files);
+        command.args(&self.config_file);
         command.args(["--bind", "127.0.0.1", "--node-name", &self.name]);
         command.args([
             "--port",
@@ -188,12 +192,12 @@ impl Node {
         self.child.as_ref().unwrap().id()
     }
 
-    /// All that it has said since its directory was made, over all its lives.
+    /// The node's log, across all restarts.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// Waits until it has said something.
+    /// Waits until the log contains `wanted`.
     pub fn wait_until_it_says(&self, wanted: &str) {
         let began = Instant::now();
         while !self.log().contains(wanted) {
@@ -272,7 +276,7 @@ pub fn is_starting(answer: &Value) -> bool {
     matches!(answer, Value::Error(text) if text.starts_with("LOADING "))
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 pub fn eventually(what: &str, mut is_so: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_so() {
@@ -299,12 +303,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// As many nodes, serving, and each sees all others.
+    /// Starts `count` nodes, and waits until each sees all others.
     pub fn of(count: usize, words: &[&str]) -> Cluster {
         Cluster::placed(count, words, |_| {})
     }
 
-    /// The same, each at the place that `place` gives it.
+    /// Like [`Cluster::of`], but `place` may change each node before it starts.
     pub fn placed(count: usize, words: &[&str], place: impl Fn(&mut Node)) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let mut nodes: Vec<Node> = Vec::new();
@@ -329,7 +333,8 @@ impl Cluster {
         self.nodes.iter().map(|node| node.port).collect()
     }
 
-    /// Waits until every node sees all nodes alive, and all agree on who coordinates what and that everyone takes part.
+    /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
+    /// some keys.
     pub fn wait_until_whole(&self) {
         let began = Instant::now();
         let mut seen = Err("nothing yet".to_owned());

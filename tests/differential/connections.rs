@@ -1,4 +1,5 @@
-//! What goes over a connection, below commands: who writes before it reads, who speaks something else, and who is refused.
+//! Connections below the level of commands: clients that write before they read, speak another
+//! protocol, or are refused.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -148,7 +149,8 @@ fn who_is_still_writing_when_it_is_refused_reads_why() {
         b"-ERR Protocol error: invalid bulk length\r\n"
     );
     let small = Server::ours_with(&["--maxclients", "2"]);
-    let (_held, mut last) = ([small.dial(), small.dial()], small.dial());
+    let _held = [small.dial(), small.dial()];
+    let mut last = small.dial();
     last.write_all(&b"PING\r\n".repeat(1_000)).unwrap();
     assert_eq!(rest(&mut last), b"-ERR max number of clients reached\r\n");
 }

@@ -27,7 +27,7 @@ const QUEUES: u64 = 3;
 /// About how long a client rests between commands.
 const PACE_MS: u64 = 40;
 
-/// Locks are left behind when it is not known who has them.
+/// The lock in use. A lock whose holder is unknown is abandoned for the next.
 static LOCK: AtomicU64 = AtomicU64::new(0);
 
 /// A client at work.
@@ -72,13 +72,11 @@ impl Worker {
     fn step(&mut self) {
         let (round, mine) = (self.client.book.round(), self.client.number);
         let mut some = |most| self.client.rng.below(most);
-        let (kind, set, register, own, counter) = (
-            some(10),
-            some(SETS),
-            some(REGISTERS),
-            some(OWN),
-            some(COUNTERS),
-        );
+        let kind = some(10);
+        let set = some(SETS);
+        let register = some(REGISTERS);
+        let own = some(OWN);
+        let counter = some(COUNTERS);
         match (self.strict, kind) {
             (false, 0..=2) => self.add(format!("a{round}-{set}").into()),
             (false, 3..=6) => self.change(format!("r{round}-{register}").into()),
@@ -239,10 +237,12 @@ impl Worker {
         handed.unwrap_or_else(|twice| self.client.book.violation(twice));
     }
 
-    /// Takes a lock, holds it for a moment, gives it back. Whoever does not know what happened leaves it behind for good.
+    /// Takes a lock, holds it briefly and releases it. After an unknown outcome the lock is
+    /// abandoned for good.
     fn lock(&mut self) {
         let lock = LOCK.load(Ordering::SeqCst);
-        let (key, who) = (format!("k{lock}"), self.client.number.to_string());
+        let key = format!("k{lock}");
+        let who = self.client.number.to_string();
         let leave_behind = || {
             LOCK.fetch_max(lock + 1, Ordering::SeqCst);
         };

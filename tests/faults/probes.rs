@@ -74,7 +74,8 @@ fn pings(net: &Net) -> Vec<((usize, usize), bool)> {
         ((from, to), command.spawn().unwrap())
     };
     let running: Vec<_> = ways.map(ping).collect();
-    // Nobody listens, so whoever is reached refuses at once, with code 1; who is not runs out of time, with code 124.
+    // Nothing listens, so a reachable node refuses at once (code 1), and an unreachable one times
+    // out (code 124).
     running
         .into_iter()
         .map(|(way, mut child)| (way, child.wait().unwrap().code() == Some(1)))
@@ -123,7 +124,8 @@ fn has_its_own_time(cluster: &mut Cluster) {
 }
 
 fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
-    let (node, big) = (&cluster.nodes[0], "x".repeat(1 << 20));
+    let node = &cluster.nodes[0];
+    let big = "x".repeat(1 << 20);
     let mut wire = node.wire(Duration::from_secs(10)).unwrap();
     assert!(node.is_ready());
     node.fill_disk();
@@ -211,10 +213,8 @@ fn a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place() {
                     cluster.nodes[node].wipe()
                 }
                 cluster.nodes[node].start();
-                let (whole, equal) = (
-                    cluster.wait_until_whole().unwrap(),
-                    cluster.wait_until_equal(keys.clone()).unwrap(),
-                );
+                let whole = cluster.wait_until_whole().unwrap();
+                let equal = cluster.wait_until_equal(keys.clone()).unwrap();
                 println!(
                     "rolled back: {rolled_back}; whole after {whole:?}, all owners equal after {equal:?} more"
                 );

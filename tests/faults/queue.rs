@@ -1,4 +1,5 @@
-//! What is handed out once: numbers of counters and words of queues under strict quorums, whoever asks at which node.
+//! What is handed out once: numbers of counters and words of queues under strict quorums, no matter
+//! which client asks at which node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn nothing_is_handed_out_twice_and_nothing_is_lost() {
-        let (mut out, key) = (HandedOut::default(), Bytes::from_static(b"q"));
+        let mut out = HandedOut::default();
+        let key = Bytes::from_static(b"q");
         assert!(
             out.number(&key, 1).is_ok()
                 && out.number(&key, 2).is_ok()

@@ -1,5 +1,4 @@
-//! What comes from elsewhere as bytes: frames and messages of nodes, steps of a handshake with whoever dialled, contexts
-//! that clients give back.
+//! Untrusted bytes: peers' frames, messages and handshakes, and contexts that clients send back.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::Decoded;
@@ -41,7 +40,8 @@ fn read<T>(
     let number = input.first().copied();
     match read(Bytes::copy_from_slice(input)) {
         Ok(message) => {
-            let (mut once, mut again) = (BytesMut::new(), BytesMut::new());
+            let mut once = BytesMut::new();
+            let mut again = BytesMut::new();
             put(&message, &mut once);
             let once = once.freeze();
             put(
@@ -105,7 +105,8 @@ fn frames_of_peers() {
         ..target("frames")
     };
     target.fuzz(vec![frame.to_vec(), frame.repeat(3)], |input| {
-        let (mut buffer, mut bodies) = (BytesMut::from(input), 0);
+        let mut buffer = BytesMut::from(input);
+        let mut bodies = 0;
         loop {
             match take_frame(&mut buffer) {
                 Ok(Some(_)) => bodies += 1,

@@ -1,5 +1,5 @@
-//! The same bytes to a real redis-server and to us: the same answers, the same close. Where redis-server is not
-//! installed these tests say so and pass.
+//! Given equal bytes, redynamo must answer and close as a real redis-server does. Where
+//! redis-server is not installed these tests say so and pass.
 
 use crate::{decode, hostile};
 use bytes::BytesMut;
@@ -205,7 +205,8 @@ fn compare_commands(groups: impl Iterator<Item = Vec<Exchange>>) {
         return;
     };
     for group in groups {
-        let (mut wire, mut expected) = (BytesMut::new(), BytesMut::new());
+        let mut wire = BytesMut::new();
+        let mut expected = BytesMut::new();
         for (words, reply) in &group {
             let request = Reply::array(words.iter().map(|word| Reply::bulk(word.clone())));
             encode(&request, Protocol::Resp2, &mut wire);
