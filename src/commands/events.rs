@@ -176,17 +176,10 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
         add(Classes::HASH, word(b"hexpired"));
     }
     let class = class_of(spec);
-    let declared = if spec.name == ".FILL" {
-        Some(Events::StoringStep)
-    } else if spec.name.starts_with('.') {
-        Some(Events::Step)
-    } else {
-        spec.events
-    };
     match (before, after) {
         (None, None) => {}
         (Some(_), None) => {
-            let edits = match declared {
+            let edits = match spec.events {
                 Some(Events::Renames) => {
                     add(Classes::GENERIC, word(b"rename_from"));
                     return events;
@@ -216,7 +209,7 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
                 add(Classes::NEW, word(b"new"));
             }
             let expires = end.ms().is_some();
-            match declared {
+            match spec.events {
                 Some(Events::Renames) => add(Classes::GENERIC, word(b"rename_to")),
                 Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),

@@ -40,7 +40,7 @@ impl Node {
     /// Does what `from` asks, and answers.
     pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
         if !concerns_no_rows(&request)
-            && let Err(fault) = self.replica().check_sound()
+            && let Err(fault) = self.replica().intake().check_sound()
         {
             // What memory knows may not be what the store has: whatever is asked, others know better.
             return now(refused(fault));
@@ -142,7 +142,7 @@ impl Node {
             Request::Row { region, row, dots } => {
                 if !self.replica().knows(region) {
                     now(stranger(region))
-                } else if self.replica().is_amnesiac() {
+                } else if self.replica().identity().is_amnesiac() {
                     // What it lacks would look as if it had never been.
                     now(Response::NonVoting)
                 } else {
@@ -449,10 +449,10 @@ impl Node {
         }
         // After it was applied: a coordinator that is granted a later term from now on will read
         // it.
-        let known = self.replica().term(region.partition);
+        let known = self.replica().terms().latest(region.partition);
         if let Some(term) = term.filter(|term| *term > known) {
             // The node that uses it has it stored; what is lost here is heard of again.
-            let _ = self.replica().adopt(region.partition, term);
+            let _ = self.replica().terms().adopt(region.partition, term);
         }
         let deposed = term
             .filter(|term| *term < known)
@@ -499,7 +499,7 @@ impl Node {
         let done = match deposed {
             Some(deposed) => deposed,
             None if applied.conflict => Response::Conflict,
-            None if self.replica().is_amnesiac() => Response::NonVoting,
+            None if self.replica().identity().is_amnesiac() => Response::NonVoting,
             None => Response::Done,
         };
         let this = self.clone();
@@ -528,8 +528,8 @@ impl Node {
     /// Grants terms unless later ones are known. A node that may have forgotten a grant, or what
     /// was acknowledged, grants nothing that counts.
     fn grant(&self, claims: &[(Partition, Term)]) -> Answer {
-        match self.replica().grant(claims) {
-            Ok((_, ticket)) if self.replica().is_amnesiac() => {
+        match self.replica().terms().grant(claims) {
+            Ok((_, ticket)) if self.replica().identity().is_amnesiac() => {
                 self.stored(ticket, Response::NonVoting)
             }
             Ok((terms, ticket)) => self.stored(ticket, Response::Terms(terms)),

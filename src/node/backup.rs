@@ -219,7 +219,7 @@ impl Backups {
         config: BackupConfig,
         reserve: u64,
     ) -> Result<(), String> {
-        if self.core.replica().is_amnesiac() {
+        if self.core.replica().identity().is_amnesiac() {
             return Err(
                 "ERR this node may have forgotten what it held and has not caught up: back up another one".into()
             );

@@ -98,7 +98,7 @@ impl CatchUp {
     pub(super) async fn catch_up_loop(self: Arc<Self>) {
         let mut recollection = Recollection::new();
         while !self.core.is_stopping() {
-            if self.core.replica().is_doubted() || self.members.take_outlived() {
+            if self.core.replica().identity().is_doubted() || self.members.take_outlived() {
                 if !self.begin_anew().await {
                     sleep(PAUSE).await;
                     continue;
@@ -136,7 +136,11 @@ impl CatchUp {
     async fn take_actor(&self, amnesiac: bool) -> bool {
         let replica = self.core.replica().clone();
         let fresh = ActorId(self.core.env.random());
-        match blocking(&*self.core.env, move || replica.take_actor(fresh, amnesiac)).await {
+        match blocking(&*self.core.env, move || {
+            replica.identity().take_actor(fresh, amnesiac)
+        })
+        .await
+        {
             Some(Ok(())) => true,
             Some(Err(error)) => {
                 tracing::warn!("no new actor id could be taken: {error}");
@@ -150,7 +154,9 @@ impl CatchUp {
     /// trust itself again. First those that it coordinates: it claims them, so that what was pulled is all there is, and
     /// nothing else is waited for. The others may take long; when there is another to coordinate, they wait.
     async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
-        if !self.core.replica().takes(Intake::Removals) || self.liveness.is_looking_around() {
+        if !self.core.replica().intake().takes(Intake::Removals)
+            || self.liveness.is_looking_around()
+        {
             return;
         }
         self.core
@@ -291,24 +297,26 @@ impl CatchUp {
 
     /// It has forgotten nothing that it acknowledged, as far as it knows, and nobody knows more of its actor than it does.
     fn trusts_itself(&self) -> bool {
-        self.core.replica().is_proven() && !self.core.replica().is_amnesiac()
+        self.core.replica().identity().is_proven() && !self.core.replica().identity().is_amnesiac()
     }
 
     /// Trusts itself again once it has pulled from enough others; an amnesiac also from every other
     /// node that stood in.
     async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
-        if self.trusts_itself() || self.core.replica().is_doubted() {
+        if self.trusts_itself() || self.core.replica().identity().is_doubted() {
             return;
         }
         if !self.is_informed(recollection).await || !self.has_heard_enough(recollection) {
             return;
         }
-        self.core.replica().prove();
-        if !self.core.replica().is_amnesiac() || !self.pull_from_stand_ins(recollection).await {
+        self.core.replica().identity().prove();
+        if !self.core.replica().identity().is_amnesiac()
+            || !self.pull_from_stand_ins(recollection).await
+        {
             return;
         }
         let replica = self.core.replica().clone();
-        match blocking(&*self.core.env, move || replica.recovered()).await {
+        match blocking(&*self.core.env, move || replica.identity().recovered()).await {
             Some(Ok(())) => tracing::info!(
                 "This node has again what it ever acknowledged, and counts in quorums"
             ),
@@ -430,7 +438,7 @@ impl CatchUp {
     /// needs nobody's word.
     async fn be_someone(&self, recollection: &Recollection) {
         let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
-        if self.core.replica().is_proven() || !waited || !self.coordinates_anything() {
+        if self.core.replica().identity().is_proven() || !waited || !self.coordinates_anything() {
             return;
         }
         tracing::info!(

@@ -90,7 +90,8 @@ impl Handoff {
             let kept = self
                 .core
                 .replica()
-                .hint_stats()
+                .hints()
+                .stats()
                 .into_iter()
                 .filter(|(_, kept)| kept.count > 0);
             let ends = self.core.resignation.is_given();
@@ -110,7 +111,7 @@ impl Handoff {
     /// Waits until those owners that are live have all that is kept for them; answers how many hints are left for others.
     pub async fn hand_off_hints(&self) -> u64 {
         loop {
-            let kept = self.core.replica().hint_stats();
+            let kept = self.core.replica().hints().stats();
             if !kept
                 .iter()
                 .any(|(owner, kept)| kept.count > 0 && self.takes_hints(*owner))
@@ -134,7 +135,7 @@ impl Handoff {
         for _ in 0..WINDOWS {
             let replica = self.core.replica().clone();
             let read = blocking(&*self.core.env, move || {
-                replica.hints_after(owner, after, WINDOW_BYTES)
+                replica.hints().after(owner, after, WINDOW_BYTES)
             })
             .await;
             let Some(Ok(hints)) = read else { return false };
@@ -216,7 +217,7 @@ impl Handoff {
         if delivered.is_empty() {
             return true;
         }
-        match self.core.replica().forget_hints(owner, &delivered) {
+        match self.core.replica().hints().forget(owner, &delivered) {
             Ok(ticket) => self.core.replica().committer().wait(ticket).await.is_ok(),
             Err(fault) => {
                 tracing::debug!(%owner, %fault, "delivered hints are still kept");
@@ -282,7 +283,9 @@ impl Handoff {
             .core
             .replica()
             .regions_outside(|region| self.keeps(region));
-        held.retain(|region| all_live(*region) || !self.core.replica().has_hints(region.partition));
+        held.retain(|region| {
+            all_live(*region) || !self.core.replica().hints().any_in(region.partition)
+        });
         held
     }
 

@@ -270,7 +270,8 @@ impl LayoutChanges {
         let kept = self
             .core
             .replica()
-            .hint_stats()
+            .hints()
+            .stats()
             .values()
             .any(|kept| kept.count > 0);
         !kept && self.core.replica().regions_outside(|_| false).is_empty()
@@ -295,7 +296,8 @@ impl LayoutChanges {
                 // Nearly always there is nothing: no layout is made for that.
                 (!wanted.is_empty()).then(|| (membership.latest(), wanted))
             };
-            let trusted = self.core.replica().is_proven() && !self.core.replica().is_amnesiac();
+            let trusted = self.core.replica().identity().is_proven()
+                && !self.core.replica().identity().is_amnesiac();
             let went_on = match work {
                 Some((next, wanted)) if trusted => self.pull_to_own(&next, wanted).await,
                 _ => false,

@@ -52,7 +52,7 @@ impl Chores {
         while !self.core.is_stopping() {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
-            let takes = self.core.replica().takes(Intake::Removals);
+            let takes = self.core.replica().intake().takes(Intake::Removals);
             if takes && self.reaping.load(Ordering::Relaxed) {
                 self.core.coordinator.reap(self.core.options.max_skew).await;
             }
@@ -176,7 +176,7 @@ impl Chores {
     pub(super) async fn housekeeping_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         // A store that has failed is not tended any more: it will be opened again, or it ends.
-        while !self.core.is_stopping() && self.core.replica().check_sound().is_ok() {
+        while !self.core.is_stopping() && self.core.replica().intake().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
             self.core.coordinator.long_replies.forget_idle();
             let replica = self.core.replica().clone();

@@ -7,7 +7,6 @@ mod answer;
 mod backup;
 mod catch_up;
 mod current;
-mod delegates;
 mod describe;
 mod gossip;
 mod handoff;
@@ -144,7 +143,7 @@ impl Node {
         }
         let own = Health {
             ready: alone,
-            votes: !replica.is_amnesiac(),
+            votes: !replica.identity().is_amnesiac(),
         };
         let view = ClusterView::new(
             me,
@@ -173,12 +172,12 @@ impl Node {
             options.peer_timeout,
         );
         if alone {
-            coordinator.replica.prove();
+            coordinator.replica.identity().prove();
             let partitions = coordinator.replica.partitions();
             partitions.iter().for_each(|at| {
                 coordinator
                     .terms
-                    .set_authoritative(at, coordinator.replica.term(at))
+                    .set_authoritative(at, coordinator.replica.terms().latest(at))
             });
         }
         let core = NodeCore::new(me, coordinator, env, options, alone);
@@ -243,12 +242,12 @@ impl Node {
 
 /// A node without others: nobody knows more than it does, and nobody has what it may have forgotten.
 fn trust_alone(replica: &Replica) {
-    replica.prove();
-    if replica.is_amnesiac() {
+    replica.identity().prove();
+    if replica.identity().is_amnesiac() {
         tracing::warn!(
             "This node may have lost what it acknowledged last, and there is nobody else who has it"
         );
-        if let Err(error) = replica.recovered() {
+        if let Err(error) = replica.identity().recovered() {
             tracing::warn!("that it goes on could not be written down: {error}");
         }
     }

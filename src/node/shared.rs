@@ -83,13 +83,14 @@ impl NodeCore {
     /// Whether it holds what its partitions' owners should, and its store takes writes: whether it may coordinate.
     pub fn is_ready(&self) -> bool {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
-        may && self.replica().takes(Intake::All)
+        may && self.replica().intake().takes(Intake::All)
     }
 
     /// How this node is, for its peers.
     pub fn health(&self) -> Health {
         // One with little room still answers for all that it has, and stores what peers tell while it can.
-        let votes = self.replica().check_sound().is_ok() && !self.replica().is_amnesiac();
+        let votes = self.replica().intake().check_sound().is_ok()
+            && !self.replica().identity().is_amnesiac();
         Health {
             ready: self.is_ready(),
             votes,

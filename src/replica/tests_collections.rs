@@ -665,13 +665,14 @@ fn is_content(version: &Version) -> bool {
 
 /// As programs do it that compare whole leaves.
 fn merge_leaf(mine: &Replica, theirs: &Replica, leaf: u16, snapshot: &Snapshot) {
-    let hashed = mine.hashed(REGION, &[leaf]).unwrap();
-    let found = theirs
-        .difference(REGION, &hashed.leaves, &[], usize::MAX)
-        .unwrap();
+    let hashed = mine.hashed(REGION, leaf).unwrap();
+    let hashes = hashed.iter().map(|(hash, _)| *hash).collect();
+    let asked = [crate::replica::LeafHashes { leaf, hashes }];
+    let found = theirs.difference(REGION, &asked, &[], usize::MAX).unwrap();
     let lacking = hashed
-        .lacking(&found, &[])
-        .map(|row| (row, Cell::default()));
+        .into_iter()
+        .filter(|(hash, _)| found.lacking.contains(hash))
+        .map(|(_, row)| (row, Cell::default()));
     let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
     rows.extend(found.rows);
     let rows: Vec<_> = rows.into_iter().collect();

@@ -17,7 +17,6 @@
 pub mod access;
 pub mod blocking;
 mod clears;
-mod delegates;
 pub mod export;
 pub mod load;
 pub mod long;
@@ -159,8 +158,6 @@ pub struct Coordinator {
     watched: scripts::watched::Watched,
     /// The clients that wait for keys that this node coordinates.
     pub waiters: Arc<Waiters>,
-    /// The queues of `waiters`.
-    pub queues: Arc<blocking::queues::Queues>,
     /// Long replies that clients of other nodes are reading.
     pub long_replies: LongReplies,
     /// The replies of recent idempotent writes.
@@ -201,7 +198,6 @@ impl Coordinator {
         let scripts = Scripts::default();
         replica.set_busy(scripts.running.busy());
         let core = CoordinatorCore::new(env, replica, view, quorums, databases, timeout);
-        let waiters = Waiters::new(&core);
         let terms = HeldTerms::new(&core);
         Coordinator {
             written: write::strict::Written::new(&core.replica),
@@ -217,8 +213,7 @@ impl Coordinator {
             libraries: Libraries::default(),
             notified: Notified::default(),
             watched: scripts::watched::Watched::default(),
-            queues: waiters.queues().clone(),
-            waiters,
+            waiters: Waiters::new(&core),
             long_replies: LongReplies::new(&core),
             idempotent_writes: IdempotentWrites::new(&core),
             feeds: export::Feeds::default(),

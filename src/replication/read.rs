@@ -155,10 +155,10 @@ impl Coordinator {
             let _pinned = this.syncs.pin(&[region]);
             let rows = this.rows_of(region, &task);
             let began = Instant::now();
-            let was_sound = this.replica.check_sound().is_ok();
+            let was_sound = this.replica.intake().check_sound().is_ok();
             match this.hear_rows(region, &rows, &asking).await {
                 // The others left out what was here when they were asked, and the store has not got it.
-                Ok(_) if was_sound && this.replica.check_sound().is_err() => {
+                Ok(_) if was_sound && this.replica.intake().check_sound().is_err() => {
                     metrics::READ_QUORUM_FAILURES.increment();
                     Finished::not_done("the store of this node has just failed")
                 }

@@ -163,7 +163,7 @@ impl Coordinator {
         let write = usize::from(self.quorums.write_of(region.db)).max(1);
         let is_heard = |node: &NodeId| {
             if *node == view.me {
-                !self.replica.is_amnesiac()
+                !self.replica.identity().is_amnesiac()
             } else {
                 heard.contains(node)
             }

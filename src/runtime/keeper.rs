@@ -133,7 +133,7 @@ impl Keeper {
                 self.room_is_tight && matches!(self.intake, Intake::All | Intake::Leaving);
             tokio::select! {
                 biased;
-                why = node.dismissed() => return Ended::Dismissed(why),
+                why = node.members.dismissed() => return Ended::Dismissed(why),
                 () = sleep(if closely { CLOSE_LOOK } else { LOOK }) => drop(node),
             }
             self.look_at_room().await;
@@ -188,7 +188,7 @@ impl Keeper {
         }
         let (node, why) = (self.current.get(), needs.complaint(room.free));
         // Also when nothing else has changed: what counts may have.
-        node.replica().set_intake(next, why.clone());
+        node.replica().intake().set(next, why.clone());
         if next == self.intake {
             return;
         }
@@ -203,7 +203,7 @@ impl Keeper {
         }
         (self.intake, self.intake_since) = (next, Instant::now());
         if next == Intake::All {
-            node.catch_up_again();
+            node.catch_up.catch_up_again();
         }
         tell_everyone(node);
     }
@@ -300,16 +300,16 @@ impl Keeper {
             old.me,
             node_options(&config),
         );
-        node.remembers(last_life);
+        node.members.remembers(last_life);
         Ok(node)
     }
 
     /// Lets `node` meet who is there, and puts it in the old one's place.
     async fn introduce(&self, node: Arc<Node>) {
-        node.keep_membership();
+        node.members.keep_membership();
         node.start();
         self.links.introduce(&node);
-        node.ping_all().await;
+        node.gossip.ping_all().await;
         self.server.go_over_to(node);
     }
 
@@ -349,7 +349,7 @@ fn open(
         if replica.committer().current_batch() < committed {
             // A disk that fails to sync may drop what it was given before.
             tracing::error!("The store has lost what was committed: this node counts again when others have told it");
-            replica.take_actor(ActorId(random()), true).map_err(StartError::because)?;
+            replica.identity().take_actor(ActorId(random()), true).map_err(StartError::because)?;
         }
         let committing = start_committing(replica.committer())?;
         Ok((Arc::new(replica), committing))
@@ -365,5 +365,5 @@ fn open(
 
 /// Nobody is to wait for the next ping to learn how this node is.
 fn tell_everyone(node: Arc<Node>) {
-    tokio::spawn(async move { node.ping_all().await });
+    tokio::spawn(async move { node.gossip.ping_all().await });
 }

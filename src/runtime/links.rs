@@ -130,7 +130,7 @@ impl Links {
             .map(|link| *link.key());
         up.collect::<Vec<_>>()
             .into_iter()
-            .for_each(|id| node.met(id));
+            .for_each(|id| node.gossip.met(id));
     }
 
     /// Waits until each member has been met or is known to be away: what this node believes before that is nothing that
@@ -272,25 +272,25 @@ impl Link {
                 })) => {
                     pause = RETRY.0;
                     let node = current.get();
-                    node.was_known(former);
-                    node.learn(&membership);
-                    node.met(id);
+                    node.members.was_known(former);
+                    node.members.learn(&membership);
+                    node.gossip.met(id);
                     self.state.lock().rise(membership.members.get(&id));
-                    tokio::spawn(node.ping(id));
+                    tokio::spawn(node.gossip.clone().ping(id));
                     let began = Instant::now();
                     let ended = self
                         .carry_on((stream, protection), &addr, &greeting, &introduction.policy)
                         .await;
                     tracing::debug!(peer = %id, ?ended, "link ended");
                     self.state.lock().fall();
-                    current.get().broke(id);
+                    current.get().gossip.broke(id);
                     if began.elapsed() >= RETRY.1 {
                         // It may be there all the same: only another attempt says.
                         continue;
                     }
                 }
                 Ok(Err(error)) if error.kind() == DISMISSED => {
-                    return current.get().dismiss(&error.to_string());
+                    return current.get().members.dismiss(&error.to_string());
                 }
                 // The peer will not change its mind by itself: worth a line, once.
                 Ok(Err(error))
@@ -450,7 +450,7 @@ impl Link {
     /// No link could be made: the peer is away.
     fn give_up(&self, node: &Node, id: NodeId) {
         self.state.lock().fall();
-        node.lost(id);
+        node.gossip.lost(id);
     }
 }
 

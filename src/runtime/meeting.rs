@@ -275,7 +275,11 @@ pub async fn accept(
         });
         return Err(refuse(stream, &clusters).await);
     }
-    let former = match node.admit(member.clone(), hello.cluster.is_none()).await {
+    let former = match node
+        .members
+        .admit(member.clone(), hello.cluster.is_none())
+        .await
+    {
         Ok(Reception::New) => None,
         Ok(Reception::Known(former)) => Some(former),
         Ok(Reception::Dismissed(why)) => {
@@ -407,7 +411,7 @@ pub async fn announce(seeds: &[String], introduction: &Introduction, node: &Node
     for seed in seeds {
         match timeout(JOIN_TIMEOUT, dial(seed, &introduction.hello(node))).await {
             Ok(Ok(welcome)) => {
-                node.learn(&welcome.membership);
+                node.members.learn(&welcome.membership);
                 return true;
             }
             Ok(Err(error)) => tracing::debug!(%seed, %error, "not announced"),

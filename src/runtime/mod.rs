@@ -215,15 +215,15 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         store,
     };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
-    node.remembers(last_life);
-    node.keep_membership();
+    node.members.remembers(last_life);
+    node.members.keep_membership();
     server.go_over_to(node.clone());
     node.start();
     listeners.serve_peers(&current, &links, &introduction);
     tokio::select! {
         biased;
         () = stop.notified() => return Ok(end(&node, life)?),
-        why = node.dismissed() => return Ok(end_dismissed(&node, life, why)?),
+        why = node.members.dismissed() => return Ok(end_dismissed(&node, life, why)?),
         claim = introduction.claimed(&current) => return Err(end_claimed(&node, life, &config, claim)?),
         () = look_around(&current, &links, &introduction, &seeds, founded) => {}
     }
@@ -303,9 +303,9 @@ async fn look_around(
         };
         let _ = timeout(BE_KNOWN_TIMEOUT, met).await;
     }
-    node.ping_all().await;
+    node.gossip.ping_all().await;
     let known = async {
-        while !node.is_known_to_all() {
+        while !node.liveness.is_known_to_all() {
             sleep(LOOK).await;
         }
     };
@@ -358,7 +358,7 @@ fn end_claimed(
 /// leave did as it was told.
 fn end_dismissed(node: &Node, life: OpenStore, why: String) -> Result<(), StartError> {
     end(node, life)?;
-    if node.has_left() {
+    if node.members.has_left() {
         tracing::info!("{why}");
         return Ok(());
     }

@@ -35,16 +35,16 @@ pub(super) async fn run(server: Arc<Server>) {
             continue;
         };
         let node = server.node();
-        let status = node.backup_status();
+        let status = node.backups.backup_status();
         let busy = status.is_running() || wall_ms().abs_diff(status.ended_ms) < STATUS_STAYS_MS;
-        if !busy && attempts.begin(due, now, node.last_backup().failed) {
+        if !busy && attempts.begin(due, now, node.backups.last_backup().failed) {
             let name = scheduled_name(node.membership().cluster, due);
             if let Err(error) = server.begin_backup(&name) {
                 tracing::warn!(
                     "The scheduled backup {name} did not begin: {}",
                     error.trim_start_matches("ERR ")
                 );
-                node.note_backup(None);
+                node.backups.note_backup(None);
             }
         }
     }

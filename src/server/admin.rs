@@ -127,6 +127,7 @@ impl Server {
         }
         let node = self.node();
         node.replica()
+            .intake()
             .check_healthy()
             .map_err(|fault| fault.to_string())?;
         if node.is_ready() {

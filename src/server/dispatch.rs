@@ -112,7 +112,7 @@ impl Server {
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
                 Ok(ClusterCall::SetReaping(enabled)) => {
-                    node.set_reaping(enabled);
+                    node.chores.set_reaping(enabled);
                     done(Reply::ok())
                 }
                 Ok(ClusterCall::Status) => self.start_status(node),

@@ -47,7 +47,7 @@ impl Server {
         }
         let (gone, left) = join(
             timeout(time_limit, self.see_off(&node)),
-            timeout(time_limit, node.hand_off_hints()),
+            timeout(time_limit, node.handoff.hand_off_hints()),
         )
         .await;
         if gone.is_err() {

@@ -350,7 +350,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
 pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
-    node.replica().set_hint_limit(config.hint_limit);
+    node.replica().hints().set_limit(config.hint_limit);
     node.coordinator
         .scripts
         .running

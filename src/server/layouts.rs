@@ -24,11 +24,12 @@ impl Server {
             OfLayout::Plan(change) => self.plan(change.as_ref()),
             OfLayout::Transfers => Ok(self.transfers()),
             OfLayout::Change(change, commits) => node
+                .layout
                 .wish(&self.wish(change)?, *commits)
                 .map(|()| Reply::ok())
                 .map_err(error),
-            OfLayout::Commit => node.commit(&[]).map(|()| Reply::ok()).map_err(error),
-            OfLayout::Revert => node.revert().map(|()| Reply::ok()).map_err(error),
+            OfLayout::Commit => node.layout.commit(&[]).map(|()| Reply::ok()).map_err(error),
+            OfLayout::Revert => node.layout.revert().map(|()| Reply::ok()).map_err(error),
         }
     }
 
@@ -146,6 +147,7 @@ impl Server {
         let (members, subjects) = match change {
             Some(change) => self
                 .node()
+                .layout
                 .suppose(&self.wish(change)?)
                 .map_err(|why| format!("ERR {why}"))?,
             None => {
@@ -218,8 +220,9 @@ impl Server {
         let node = self.node();
         let members = node.membership();
         let view = node.coordinator.view.load_full();
-        let own = node.transfer();
+        let own = node.layout.transfer();
         let took = node
+            .layout
             .pulling_for()
             .unwrap_or_default()
             .as_secs_f64()
@@ -243,7 +246,7 @@ impl Server {
                 all - left
             };
             let (rate, eta) = if held < due {
-                (pulled as f64 / took, node.time_left((*due, *held)))
+                (pulled as f64 / took, node.layout.time_left((*due, *held)))
             } else {
                 (0.0, None)
             };
@@ -289,7 +292,7 @@ impl Server {
             .get(&node.me)
             .copied()
             .unwrap_or_default();
-        ((due - held) as u64, node.time_left((due, held)))
+        ((due - held) as u64, node.layout.time_left((due, held)))
     }
 
     /// What moves when one of these layouts gives way to the other: what this node stores, dealt out to databases by their

@@ -171,7 +171,7 @@ impl Server {
         loop {
             tokio::time::sleep(LOOK).await;
             let node = self.node();
-            for (failover_log, replies) in node.coordinator.take_orphans().await {
+            for (failover_log, replies) in node.coordinator.failover_logs.take_orphans().await {
                 tracing::info!("a node ended in the middle of a script: it is finished here");
                 tokio::spawn(self.clone().finish(node.clone(), failover_log, replies));
             }
@@ -272,7 +272,11 @@ impl MultiPartitionRun<'_> {
                 let failover_log = self.calling.failover_log(self.number, *db, &self.session);
                 let coordinator = &self.calling.node.coordinator;
                 let made = block_in_place(|| {
-                    Handle::current().block_on(coordinator.open_failover_log(failover_log, untold))
+                    Handle::current().block_on(
+                        coordinator
+                            .failover_logs
+                            .open_failover_log(failover_log, untold),
+                    )
                 });
                 self.standby = made.map_or(Standby::None, Standby::Told);
             }

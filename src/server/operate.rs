@@ -41,6 +41,7 @@ impl Server {
             OperatorRequest::BackupList { refresh } => Ok(self.backup_list(*refresh)),
             OperatorRequest::Restore(restore) => self
                 .node()
+                .backups
                 .begin_restore(restore.clone(), self.settings.config().backup.clone())
                 .map(|()| Reply::ok()),
             OperatorRequest::Layout(asked) => self.answer_of_layout(asked),
@@ -50,7 +51,7 @@ impl Server {
     pub(super) fn nodes(&self) -> Reply {
         let view = self.node().coordinator.view.load_full();
         let members = self.node().membership();
-        let opinions = self.node().opinions();
+        let opinions = self.node().liveness.opinions();
         let opinion = |id| {
             opinions
                 .iter()
@@ -84,9 +85,15 @@ impl Server {
         let (replica, ring) = (node.replica(), node.coordinator.view.load().ring.clone());
         let hash = format!("{:032x}", ring.layout().hash());
         [
-            ("amnesiac", bool_if(myself, replica.is_amnesiac())),
-            ("sick", bool_if(myself, replica.check_healthy().is_err())),
-            ("alone", bool_if(myself, self.node().is_lonely())),
+            (
+                "amnesiac",
+                bool_if(myself, replica.identity().is_amnesiac()),
+            ),
+            (
+                "sick",
+                bool_if(myself, replica.intake().check_healthy().is_err()),
+            ),
+            ("alone", bool_if(myself, self.node().members.is_lonely())),
             (
                 "layout-hash",
                 if myself {
@@ -100,7 +107,7 @@ impl Server {
 
     fn round_trip(&self, id: NodeId) -> [(&'static str, Reply); 3] {
         let pace = self.node().coordinator.peer_latencies.of(id);
-        let same = !self.node().disputed().contains(&id);
+        let same = !self.node().gossip.disputed().contains(&id);
         [
             ("mean-us", micros(pace.mean())),
             ("p99-us", micros(pace.p99())),
@@ -111,7 +118,7 @@ impl Server {
     /// What is kept for whom.
     fn hints(&self) -> Reply {
         let view = self.node().coordinator.view.load_full();
-        let stats = self.node().replica().hint_stats();
+        let stats = self.node().replica().hints().stats();
         let sum = |of: fn(&HintStats) -> u64| int(stats.values().map(of).sum());
         let now = self.now_ms();
         let owners = stats.iter().map(|(owner, stats)| {
@@ -141,7 +148,10 @@ impl Server {
 
     fn sync_status(&self) -> Reply {
         let view = self.node().coordinator.view.load_full();
-        let (status, pairs) = (self.node().sync_status(), self.node().sync_pairs());
+        let (status, pairs) = (
+            self.node().sync_schedule.sync_status(),
+            self.node().sync_schedule.sync_pairs(),
+        );
         let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
         let running = status.running.map(|(peer, partitions)| {
             Reply::map([
@@ -179,6 +189,7 @@ impl Server {
         }
         let pairs = self
             .node()
+            .sync_schedule
             .sync_pairs()
             .into_iter()
             .filter(|pair| pair.partition == partition);
@@ -191,9 +202,9 @@ impl Server {
     fn begin_sync(&self, scope: &SyncScope) -> Result<Reply, String> {
         let view = self.node().coordinator.view.load_full();
         let pairs = match scope {
-            SyncScope::All => self.node().sync_now(None, None),
+            SyncScope::All => self.node().sync_schedule.sync_now(None, None),
             SyncScope::Partition(partition) if view.owns(*partition) => {
-                self.node().sync_now(Some(*partition), None)
+                self.node().sync_schedule.sync_now(Some(*partition), None)
             }
             SyncScope::Partition(partition) => {
                 return Err(format!("ERR this node owns no partition {}", partition.0));
@@ -207,7 +218,7 @@ impl Server {
                     .values()
                     .find(is)
                     .map(|standing| standing.member.id);
-                self.node().sync_now(
+                self.node().sync_schedule.sync_now(
                     None,
                     Some(found.ok_or_else(|| format!("ERR there is no node {called}"))?),
                 )
@@ -227,7 +238,7 @@ impl Server {
             rows,
             error,
             skipped,
-        } = self.node().backup_status();
+        } = self.node().backups.backup_status();
         let text = |text: String| {
             if text.is_empty() {
                 Reply::Nil
@@ -265,7 +276,11 @@ impl Server {
             ),
             (
                 "last-good-ms",
-                self.node().last_backup().good_ms.map_or(Reply::Nil, int),
+                self.node()
+                    .backups
+                    .last_backup()
+                    .good_ms
+                    .map_or(Reply::Nil, int),
             ),
         ])
     }
@@ -277,7 +292,7 @@ impl Server {
     pub fn begin_backup(&self, name: &str) -> Result<(), String> {
         // The margin makes the backup fail before writes of clients do.
         let least = self.disk.lock().least;
-        self.node().begin_backup(
+        self.node().backups.begin_backup(
             name,
             self.settings.config().backup.clone(),
             least.saturating_add(least / 4),
@@ -287,13 +302,13 @@ impl Server {
     fn backup_list(&self, refresh: bool) -> Reply {
         let config = &self.settings.config().backup;
         if refresh {
-            self.node().list_backups(config.clone());
+            self.node().backups.list_backups(config.clone());
         }
         let Listing {
             running,
             entries,
             error,
-        } = self.node().backup_listing();
+        } = self.node().backups.backup_listing();
         let backups = entries.iter().map(|entry| {
             let began = entry
                 .manifests
@@ -403,7 +418,8 @@ impl Server {
     }
 
     fn term_reply(&self, view: &ClusterView, partition: Partition) -> Reply {
-        let term = Some(self.node().replica().term(partition)).filter(|term| *term != Term::NONE);
+        let term = Some(self.node().replica().terms().latest(partition))
+            .filter(|term| *term != Term::NONE);
         let owners = view
             .ring
             .owners(partition)
@@ -418,7 +434,7 @@ impl Server {
             ),
             (
                 "settled",
-                Reply::Bool(self.node().coordinator.is_authoritative(partition)),
+                Reply::Bool(self.node().coordinator.terms.is_authoritative(partition)),
             ),
             ("term", int(term.map_or(0, |term| term.number))),
             ("claimed-by", node_or_nil(view, term.map(|term| term.node))),
@@ -671,6 +687,7 @@ mod tests {
             server
                 .node()
                 .replica()
+                .hints()
                 .keep_own(NodeId(2), &kept, at)
                 .unwrap();
         }
@@ -699,6 +716,7 @@ mod tests {
         server
             .node()
             .replica()
+            .terms()
             .grant(&[(Partition(3), Term { number: 7, node })])
             .unwrap();
         let of_three = array(run(&server, "DYNAMO.TERMS 3"));

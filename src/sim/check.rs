@@ -93,10 +93,10 @@ pub fn given_back(world: &World) -> Result<(), String> {
                 .map_err(|error| error.to_string())
         };
         let hints = stored(Space::Hints)?.len();
-        if hints > 0 || replica.hint_stats().values().any(|kept| kept.count > 0) {
+        if hints > 0 || replica.hints().stats().values().any(|kept| kept.count > 0) {
             return Err(format!(
                 "{me} still keeps {hints} hints: {:?}",
-                replica.hint_stats()
+                replica.hints().stats()
             ));
         }
         if let Some(region) = replica
@@ -143,7 +143,7 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .find(|node| coordinators.contains(&Some(node.me)))
             .filter(|_| nodes.len() > 1)
-            && !node.coordinator.is_authoritative(partition)
+            && !node.coordinator.terms.is_authoritative(partition)
         {
             return Err(format!(
                 "{} coordinates {partition:?} and never settles in it",
@@ -154,7 +154,7 @@ pub fn agree(world: &World) -> Result<(), String> {
         // node claims one.
         if nodes
             .iter()
-            .all(|node| node.replica().term(partition) == Term::NONE)
+            .all(|node| node.replica().terms().latest(partition) == Term::NONE)
         {
             continue;
         }
@@ -162,11 +162,11 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .filter(|node| coordinators.contains(&Some(node.me)));
         let foreign = |node: &&Arc<Node>| {
-            node.coordinator.is_authoritative(partition)
-                && node.replica().term(partition).node != node.me
+            node.coordinator.terms.is_authoritative(partition)
+                && node.replica().terms().latest(partition).node != node.me
         };
         if let Some(node) = settled.filter(|_| nodes.len() > 1).find(foreign) {
-            let term = node.replica().term(partition);
+            let term = node.replica().terms().latest(partition);
             return Err(format!(
                 "{} is settled in {partition:?} in another's term {term:?}",
                 node.me
@@ -184,7 +184,7 @@ pub fn clocks_are_judged_right(world: &World) -> Result<(), String> {
         .filter_map(|at| world.node(at))
         .filter(|_| world.config.faults.skew_ms == 0)
     {
-        for (peer, opinion) in node.opinions() {
+        for (peer, opinion) in node.liveness.opinions() {
             if let Some(ahead_ms) = opinion.ahead_ms.filter(|ms| ms.unsigned_abs() > drifted) {
                 return Err(format!(
                     "{} takes the clock of {peer} to be off by {ahead_ms} ms",

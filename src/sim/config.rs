@@ -241,7 +241,7 @@ impl SimConfig {
             && (2 * write > *replicas) == self.writes_meet()
     }
 
-    /// Some clusters are being upgraded. Programs of before know one N for all databases.
+    /// Some clusters with one N for all databases are being upgraded from the first release.
     fn with_earlier(mut self, rng: &Rng) -> SimConfig {
         let mut rng = Rng::new(rng.clone().next_u64() ^ 0x01de);
         if self.second.is_none() && rng.chance(0.2) {

@@ -69,7 +69,7 @@ impl World {
         let Some((sponsor, _)) = sponsor.filter(|_| self.part(at) == MachineRole::Spare) else {
             return;
         };
-        if sponsor.admit(self.member(at, 1), true).await == Ok(Reception::New) {
+        if sponsor.members.admit(self.member(at, 1), true).await == Ok(Reception::New) {
             self.set_part(at, MachineRole::Member);
             self.tell(at, sponsor.membership());
             self.start(at);
@@ -85,7 +85,7 @@ impl World {
         let is_new = at >= self.config.nodes
             && !self.has_served(at)
             && (!node.is_ready() || node.sees_nobody());
-        let serves = node.why_dismissed().is_none() && !is_new;
+        let serves = node.members.why_dismissed().is_none() && !is_new;
         if serves {
             self.note_serving(at);
         }
@@ -97,7 +97,7 @@ impl World {
         for at in 0..self.len() {
             let is_dismissed = self
                 .node(at)
-                .is_some_and(|(node, _)| node.why_dismissed().is_some());
+                .is_some_and(|(node, _)| node.members.why_dismissed().is_some());
             if is_dismissed && self.takes_along(at) {
                 self.crash(at, Crash::Stop);
                 self.set_part(at, MachineRole::Gone);
@@ -132,12 +132,17 @@ impl World {
             // What operators had staged while another change was on its way; refused as long as one is.
             let leaving = nodes
                 .iter()
-                .filter(|node| node.is_leaving())
+                .filter(|node| node.layout.is_leaving())
                 .map(|node| Subject::Member(node.me));
             let leaving: Vec<Subject> = leaving.collect();
             // Where all others were to own nothing until now, that must change with it.
-            let commit =
-                |node: &Arc<Node>| drop(node.commit(&leaving).or_else(|_| node.commit(&[])));
+            let commit = |node: &Arc<Node>| {
+                drop(
+                    node.layout
+                        .commit(&leaving)
+                        .or_else(|_| node.layout.commit(&[])),
+                )
+            };
             nodes
                 .iter()
                 .filter(|_| !leaving.is_empty())
@@ -173,7 +178,7 @@ impl World {
                 weight,
                 zone: None,
             };
-            if is_drained(&node.membership()) && is_drained(&node.suppose(&join)?.0) {
+            if is_drained(&node.membership()) && is_drained(&node.layout.suppose(&join)?.0) {
                 return Err(format!("{} joins and stays drained", node.me));
             }
         }
@@ -208,7 +213,7 @@ impl World {
         let placeless: Vec<NodeId> = placeless.collect();
         let agrees = latest.hash() == other.membership().latest().hash();
         let changes = members.layouts.change().is_some();
-        let leaves = node.is_leaving();
+        let leaves = node.layout.is_leaving();
         let rests = !changes && !leaves && agrees && gone.is_empty() && placeless.is_empty();
         (!rests).then(|| {
             let me = node.me;
@@ -238,7 +243,7 @@ impl World {
             // It may still look alive: the next time.
             let _ = nodes
                 .filter(there)
-                .find(|node| node.wish(&Wish::Remove(self.id(gone)), true).is_ok());
+                .find(|node| node.layout.wish(&Wish::Remove(self.id(gone)), true).is_ok());
         }
     }
 
@@ -348,9 +353,9 @@ impl Source {
     fn tell(&mut self, kind: &'static str, wish: &Wish) {
         let at = self.node();
         let told = self.world.node(at).is_some_and(|(node, _)| {
-            let told = node.wish(wish, true).is_ok();
+            let told = node.layout.wish(wish, true).is_ok();
             // What stayed staged since another change was on its way is committed some other time.
-            told || node.commit(&[]).is_ok()
+            told || node.layout.commit(&[]).is_ok()
         });
         if told {
             self.world.count(kind);

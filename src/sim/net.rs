@@ -435,7 +435,7 @@ impl Net {
         let theirs = node.membership();
         let before = asker.membership().layouts;
         if theirs.layouts != before {
-            asker.learn(&theirs);
+            asker.members.learn(&theirs);
         }
         asker.membership().layouts == before
     }

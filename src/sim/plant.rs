@@ -276,7 +276,7 @@ impl Plant {
                 None
             }
             (Plant::LayoutUnheard, Request::Members(theirs)) if chance < 90 => {
-                node.learn(&Membership {
+                node.members.learn(&Membership {
                     layouts: node.membership().layouts,
                     ..theirs.clone()
                 });

@@ -24,15 +24,12 @@ use crate::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::context::{ContextKey, Sealer};
-use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership, NAMED_ENDS};
+use crate::cluster::{FEATURES, FIRST_RELEASE, Layouts, Member, MemberState, Membership};
 use crate::node::{MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
 use crate::replication::repair::throttle::Rules;
 use crate::ring::{Replicas, plan};
 use crate::storage::{Space, Store, SyncPolicy};
-
-/// What the program before this one could do.
-const EARLIER_FEATURES: u64 = FEATURES & !NAMED_ENDS;
 
 /// A simulated cluster: its machines, network and oracle.
 pub struct World {
@@ -253,10 +250,10 @@ impl World {
             }
         };
         machine.disk.take_notice_of_rollback();
-        replica.set_hint_limit(self.config.hint_limit);
+        replica.hints().set_limit(self.config.hint_limit);
         disk::drive(&env, replica.committer().clone());
         if self.plant == Some(Plant::DotsReused) {
-            replica.prove();
+            replica.identity().prove();
         }
         let node = Node::new(
             env.clone(),
@@ -405,7 +402,7 @@ impl World {
         if let Some((node, _)) = self.node(at) {
             self.machines[at]
                 .disk
-                .remember(node.replica().promises_synced());
+                .remember(node.replica().identity().promises_synced());
         }
     }
 
@@ -512,13 +509,13 @@ impl World {
                 .ring
                 .partitions()
                 .iter()
-                .filter(|at| view.owns(*at) && !node.coordinator.is_caught_up(*at));
+                .filter(|at| view.owns(*at) && !node.coordinator.terms.is_caught_up(*at));
             let away: Vec<NodeId> = away.collect();
             let behind: Vec<Partition> = behind.collect();
             let health = node.health();
-            let amnesiac = node.replica().is_amnesiac();
-            let proven = node.replica().is_proven();
-            let known = node.is_known_to_all();
+            let amnesiac = node.replica().identity().is_amnesiac();
+            let proven = node.replica().identity().is_proven();
+            let known = node.liveness.is_known_to_all();
             format!(
                 "\n    node {at}: {health:?}, amnesiac {amnesiac}, proven {proven}, known to all {known}, behind in \
                  {behind:?}, does not see {away:?}"
@@ -621,7 +618,7 @@ impl World {
             },
             weight: 1,
             features: if at < self.config.earlier && life == 1 {
-                EARLIER_FEATURES
+                FIRST_RELEASE
             } else {
                 FEATURES
             },

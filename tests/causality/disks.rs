@@ -68,7 +68,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
                 };
                 let told = match told {
                     Ok(Some(told)) => told,
-                    Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => {
+                    Err(Fault::NoDots(_)) if machines[me].replica.identity().is_doubted() => {
                         come_back(&mut machines, me, near, rule)?;
                         continue;
                     }
@@ -111,7 +111,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
         }
     }
     for me in 0..3 {
-        if machines[me].replica.is_doubted() {
+        if machines[me].replica.identity().is_doubted() {
             come_back(&mut machines, me, other(&mut rng, me, 3), rule)?;
         }
     }
@@ -121,7 +121,7 @@ fn run(seed: u64, rule: Return) -> Outcome {
 /// A delta arrives; a machine that doubts itself because of it comes back first, and then takes it.
 fn tell(machines: &mut [Machine], to: usize, told: &Told, rule: Return) -> Outcome {
     let done = machines[to].apply(told).map(drop);
-    let doubted = machines[to].replica.is_doubted();
+    let doubted = machines[to].replica.identity().is_doubted();
     resolve_doubt(machines, to, (to + 1) % 3, done, rule)?;
     if doubted {
         machines[to].apply(told).map(drop).map_err(refused)
@@ -138,7 +138,7 @@ fn resolve_doubt(
     rule: Return,
 ) -> Outcome {
     match done {
-        Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => {
+        Err(Fault::NoDots(_)) if machines[me].replica.identity().is_doubted() => {
             come_back(machines, me, near, rule)
         }
         done => done.map_err(refused),
@@ -159,10 +159,13 @@ fn befall(rng: &mut Rng, me: &mut Machine, outcome: WriteOutcome, backup: Option
     }
     me.reopen(matches!(outcome, WriteOutcome::Wiped));
     assert!(
-        me.replica.is_amnesiac() || !lost,
+        me.replica.identity().is_amnesiac() || !lost,
         "{outcome:?} was not noticed"
     );
-    assert_eq!(me.replica.is_proven(), !me.replica.is_continued());
+    assert_eq!(
+        me.replica.identity().is_proven(),
+        !me.replica.identity().is_continued()
+    );
 }
 
 /// What a node does before it counts again. It loses what others have if that is wrong: at most one is down at a time.
@@ -174,22 +177,26 @@ fn come_back(machines: &mut [Machine], me: usize, near: usize, rule: Return) -> 
         Return::Right => 2,
     };
     for _ in 0..2 {
-        if machines[me].replica.is_doubted() {
+        if machines[me].replica.identity().is_doubted() {
             let fresh = machines[me].fresh_actor();
-            machines[me].replica.take_actor(fresh, true).unwrap();
+            machines[me]
+                .replica
+                .identity()
+                .take_actor(fresh, true)
+                .unwrap();
         }
         let synced = others[..asked]
             .iter()
             .try_for_each(|peer| machines[me].sync_from(&machines[*peer]));
         match synced {
-            Err(Fault::NoDots(_)) if machines[me].replica.is_doubted() => {}
+            Err(Fault::NoDots(_)) if machines[me].replica.identity().is_doubted() => {}
             done => {
                 done.map_err(refused)?;
                 break;
             }
         }
     }
-    machines[me].replica.prove();
-    machines[me].replica.recovered().unwrap();
+    machines[me].replica.identity().prove();
+    machines[me].replica.identity().recovered().unwrap();
     Ok(())
 }

@@ -58,7 +58,7 @@ impl Machine {
     /// Ends the process and starts another one on the same disk: what was committed is there.
     pub fn restart(&mut self) {
         self.reopen(false);
-        self.replica.prove();
+        self.replica.identity().prove();
     }
 
     /// Opens what the disk has; the cluster may know the node from before.

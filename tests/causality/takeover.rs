@@ -65,9 +65,15 @@ impl Coordinators {
             node: NodeId(1),
         };
         let machines = Machine::some(3);
-        machines
-            .iter()
-            .for_each(|machine| drop(machine.replica.grant(&[(PARTITION, first)]).unwrap()));
+        machines.iter().for_each(|machine| {
+            drop(
+                machine
+                    .replica
+                    .terms()
+                    .grant(&[(PARTITION, first)])
+                    .unwrap(),
+            )
+        });
         Coordinators {
             machines,
             terms: [first, Term::NONE, Term::NONE],
@@ -78,8 +84,8 @@ impl Coordinators {
     /// Whether owner `at` acknowledges what coordinator `me` tells it, as far as terms go.
     fn acknowledges(&self, at: usize, me: usize) -> bool {
         let replica = &self.machines[at].replica;
-        let deposed = replica.term(PARTITION) > self.terms[me];
-        replica.adopt(PARTITION, self.terms[me]).unwrap();
+        let deposed = replica.terms().latest(PARTITION) > self.terms[me];
+        replica.terms().adopt(PARTITION, self.terms[me]).unwrap();
         !deposed
     }
 
@@ -88,13 +94,15 @@ impl Coordinators {
         let at = other(rng, me, 3);
         let known = self.machines[me]
             .replica
-            .term(PARTITION)
-            .max(self.machines[at].replica.term(PARTITION));
+            .terms()
+            .latest(PARTITION)
+            .max(self.machines[at].replica.terms().latest(PARTITION));
         let claimed = known.next(NodeId(me as u64 + 1));
         let of: &[usize] = if alone { &[me] } else { &[me, at] };
         for owner in of {
             let (granted, _) = self.machines[*owner]
                 .replica
+                .terms()
                 .grant(&[(PARTITION, claimed)])?;
             assert_eq!(granted, [(PARTITION, claimed)]);
         }
@@ -140,7 +148,7 @@ fn hop(seed: u64, rule: Takeover) -> Outcome {
                 all.synced[me] = true;
             }
         }
-        if terms && all.machines[me].replica.term(PARTITION) > all.terms[me] {
+        if terms && all.machines[me].replica.terms().latest(PARTITION) > all.terms[me] {
             all.take_over(&mut rng, me, 0, rule == Takeover::TermsOfItsOwn)
                 .map_err(refused)?;
         }
@@ -285,7 +293,9 @@ fn step(
         return Ok(());
     }
     let Some(told) = &one.told else {
-        if all.machines[me].replica.term(PARTITION) > all.terms[me] || all.terms[me] == Term::NONE {
+        if all.machines[me].replica.terms().latest(PARTITION) > all.terms[me]
+            || all.terms[me] == Term::NONE
+        {
             all.ask(rng, me, rule)?;
         }
         let attempt = all.machines[me].run(|draft| nx(draft, me))?;

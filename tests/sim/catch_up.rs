@@ -86,7 +86,7 @@ fn who_takes_over_catches_up_in_many_partitions_side_by_side_whatever_is_left_to
             mine.len() > before[at - 1].len()
                 && mine
                     .iter()
-                    .all(|partition| node.coordinator.is_authoritative(*partition))
+                    .all(|partition| node.coordinator.terms.is_authoritative(*partition))
         };
         while !(is_authoritative(1) && is_authoritative(2)) {
             assert!(began.elapsed() < Duration::from_secs(300), "not settled");
@@ -139,7 +139,7 @@ fn who_coordinates_for_the_only_owner_hears_it_whatever_w_is() {
         for partition in world.config.partitions.iter() {
             let owner = world.owners(partition)[0];
             let hears = |at: usize| {
-                world.node(at).unwrap().0.coordinator.others_to_hear(
+                world.node(at).unwrap().0.coordinator.terms.others_to_hear(
                     Region {
                         db: Db(0),
                         partition,
@@ -212,7 +212,7 @@ fn a_node_whose_disk_is_older_than_the_layout_counts_only_when_it_has_been_told_
                 weight: Some(weight),
                 zone: None,
             };
-            world.node(0).unwrap().0.wish(&wish, true).unwrap();
+            world.node(0).unwrap().0.layout.wish(&wish, true).unwrap();
             world.rests(Duration::from_secs(60)).await.unwrap();
             if weight == 0 {
                 world.remember_disk(2);
@@ -240,7 +240,7 @@ fn an_emptied_node_whose_other_owners_were_removed_counts_only_when_it_has_heard
             .into_iter()
             .for_each(|other| cluster.part(other, stand_in, Some(Cut::Refuse)));
         let removal = Wish::Remove(world.id(cluster.order[removed]));
-        while cluster.node(witness).wish(&removal, true).is_err() {
+        while cluster.node(witness).layout.wish(&removal, true).is_err() {
             sleep(Duration::from_millis(10)).await;
         }
         world.crash(cluster.order[emptied], Crash::Wipe);

@@ -160,7 +160,11 @@ fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_rem
         assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));
         let removed = cluster.node(2).me;
         cluster.kill(2);
-        cluster.node(0).wish(&Wish::Remove(removed), true).unwrap();
+        cluster
+            .node(0)
+            .layout
+            .wish(&Wish::Remove(removed), true)
+            .unwrap();
         sleep(Duration::from_secs(20)).await;
         cluster.part(0, 1, None);
         sleep(Duration::from_secs(20)).await;

@@ -24,7 +24,8 @@ fn hints(world: &World) -> u64 {
     let of = |at: usize| {
         node(world, at)
             .replica()
-            .hint_stats()
+            .hints()
+            .stats()
             .values()
             .map(|kept| kept.count)
             .sum::<u64>()
@@ -161,7 +162,7 @@ fn every_pair_of_owners_is_compared_within_a_period_and_whoever_is_away_shows() 
         sleep(period * 20).await;
         for _ in 0..100 {
             sleep(Duration::from_millis(77)).await;
-            let status = node(&world, 0).sync_status();
+            let status = node(&world, 0).sync_schedule.sync_status();
             assert_eq!(
                 (status.pairs, status.overdue, status.period),
                 (32, 0, period)
@@ -171,7 +172,7 @@ fn every_pair_of_owners_is_compared_within_a_period_and_whoever_is_away_shows() 
         }
         world.crash(1, Crash::Kill);
         sleep(period * 60).await;
-        let status = node(&world, 0).sync_status();
+        let status = node(&world, 0).sync_schedule.sync_status();
         let (oldest, live) = (status.oldest.unwrap(), status.oldest_live.unwrap());
         assert!(
             oldest.peer == world.id(1) && oldest.age >= period * 59,
@@ -183,7 +184,7 @@ fn every_pair_of_owners_is_compared_within_a_period_and_whoever_is_away_shows() 
         );
         world.start(1);
         sleep(period * 5).await;
-        assert_eq!(node(&world, 0).sync_status().overdue, 0);
+        assert_eq!(node(&world, 0).sync_schedule.sync_status().overdue, 0);
         world.end();
     });
 }
@@ -198,26 +199,28 @@ fn what_somebody_asks_for_is_compared_at_once() {
         let own = node(&world, 0);
         let age = |partition| {
             let pairs = own
+                .sync_schedule
                 .sync_pairs()
                 .into_iter()
                 .filter(|pair| pair.partition == partition);
             pairs.map(|pair| pair.age).max().unwrap()
         };
         assert!(age(Partition(3)) >= Duration::from_secs(500));
-        assert_eq!(own.sync_now(Some(Partition(3)), None), 2);
+        assert_eq!(own.sync_schedule.sync_now(Some(Partition(3)), None), 2);
         sleep(Duration::from_secs(5)).await;
         assert!(
             age(Partition(3)) <= Duration::from_secs(5)
                 && age(Partition(4)) >= Duration::from_secs(500)
         );
-        assert_eq!(own.sync_now(None, None), 32);
+        assert_eq!(own.sync_schedule.sync_now(None, None), 32);
         sleep(Duration::from_secs(5)).await;
         assert!(
-            own.sync_pairs()
+            own.sync_schedule
+                .sync_pairs()
                 .iter()
                 .all(|pair| pair.age <= Duration::from_secs(5))
         );
-        assert_eq!(own.sync_status().wanted, 0);
+        assert_eq!(own.sync_schedule.sync_status().wanted, 0);
         world.end();
     });
 }
@@ -252,7 +255,7 @@ fn large_values_of_one_slot_that_somebody_missed_are_pulled_and_none_is_taken_fo
             .iter()
             .for_each(|other| world.set_cut(*other, 2, None));
         for _ in 0..3 {
-            (0..3).for_each(|at| assert!(node(&world, at).sync_now(None, None) > 0));
+            (0..3).for_each(|at| assert!(node(&world, at).sync_schedule.sync_now(None, None) > 0));
             sleep(Duration::from_secs(20)).await;
         }
         for n in 0..12 {

@@ -171,12 +171,13 @@ fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() 
         write(&world, round).await;
         for leaving in [1, 3] {
             node(&world, 2)
+                .layout
                 .wish(&Wish::Leave(world.id(leaving)), false)
                 .unwrap();
         }
-        node(&world, 4).commit(&[]).unwrap_err();
+        node(&world, 4).layout.commit(&[]).unwrap_err();
         sleep(Duration::from_secs(1)).await;
-        node(&world, 4).commit(&[]).unwrap();
+        node(&world, 4).layout.commit(&[]).unwrap();
         serve_until_it_rests(&world, round).await;
         assert_eq!(world.members(), [0, 2, 4]);
         all_is_well(&world).await;
@@ -205,13 +206,17 @@ fn every_node_says_how_long_a_new_owner_will_take() {
                     .get(&world.id(3))
                     .copied()
                     .unwrap_or_default();
-                told.extend(node(&world, at).time_left(gains).map(|_| at));
+                told.extend(node(&world, at).layout.time_left(gains).map(|_| at));
             }
             sleep(Duration::from_millis(1)).await;
         }
         world.rests(LONG).await.unwrap();
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(node(&world, 0).pulling_for(), None, "nothing is on its way");
+        assert_eq!(
+            node(&world, 0).layout.pulling_for(),
+            None,
+            "nothing is on its way"
+        );
         world.end();
     });
 }
@@ -228,8 +233,8 @@ fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
             zone: None,
         };
         // Neither has heard of the other's.
-        node(&world, 0).wish(&wish(1, 3), true).unwrap();
-        node(&world, 2).wish(&wish(3, 5), true).unwrap();
+        node(&world, 0).layout.wish(&wish(1, 3), true).unwrap();
+        node(&world, 2).layout.wish(&wish(3, 5), true).unwrap();
         let layouts = || [0, 2].map(|at| node(&world, at).membership().latest().hash());
         assert_ne!(layouts()[0], layouts()[1]);
         world.rests(LONG).await.unwrap();
@@ -238,7 +243,7 @@ fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
         assert!(weights == [3, 1] || weights == [1, 5], "{weights:?}");
         let refused = if weights[0] == 3 { 3 } else { 1 };
         assert_eq!(settled.staged(), [Subject::Member(world.id(refused))]);
-        node(&world, 3).commit(&[]).unwrap();
+        node(&world, 3).layout.commit(&[]).unwrap();
         world.rests(LONG).await.unwrap();
         let settled = node(&world, 0).membership().settled();
         assert_eq!(
@@ -265,6 +270,7 @@ fn a_dead_node_is_replaced_in_one_step() {
         let replace = Wish::Replace { gone, by };
         assert!(
             node(&world, 0)
+                .layout
                 .wish(&replace, true)
                 .unwrap_err()
                 .contains("is live")
@@ -274,7 +280,7 @@ fn a_dead_node_is_replaced_in_one_step() {
             node(&world, 0).membership().settled().member(by).is_none(),
             "it waits for somebody who says so"
         );
-        node(&world, 0).wish(&replace, true).unwrap();
+        node(&world, 0).layout.wish(&replace, true).unwrap();
         while node(&world, 1).membership().settled().member(by).is_none() {
             sleep(Duration::from_millis(50)).await;
         }
@@ -332,6 +338,7 @@ fn hears_that_it_was_removed(plant: Option<Plant>) -> bool {
         world.set_paused(3, true);
         sleep(Duration::from_secs(5)).await;
         node(&world, 0)
+            .layout
             .wish(&Wish::Remove(world.id(3)), true)
             .unwrap();
         while node(&world, 1)
@@ -352,6 +359,7 @@ fn hears_that_it_was_removed(plant: Option<Plant>) -> bool {
         );
         sleep(Duration::from_secs(2)).await;
         let ends = node(&world, 3)
+            .members
             .why_dismissed()
             .is_some_and(|why| why.contains("was removed"));
         world.end();
@@ -381,13 +389,14 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
         let removal = Wish::Remove(world.id(2));
         assert!(
             node(&world, 0)
+                .layout
                 .wish(&removal, true)
                 .unwrap_err()
                 .contains("has not looked yet")
         );
         sleep(Duration::from_secs(10)).await;
         assert!([0, 1].iter().all(|at| !node(&world, *at).is_ready()));
-        node(&world, 0).wish(&removal, true).unwrap();
+        node(&world, 0).layout.wish(&removal, true).unwrap();
         while ![0, 1].iter().all(|at| node(&world, *at).is_ready()) {
             sleep(Duration::from_millis(50)).await;
         }
@@ -480,6 +489,7 @@ fn finds_all_with_more_owners(plant: Option<Plant>) -> bool {
         assert!(world.settled(LONG).await);
         for own in [Some(1), None] {
             node(&world, 0)
+                .layout
                 .wish(&Wish::ReplicasOf(Db(0), own), true)
                 .unwrap();
             world.rests(LONG).await.unwrap();
@@ -548,6 +558,7 @@ fn a_database_gets_another_n_and_nobody_notices() {
         for (own, owners) in [(Some(1), 1), (Some(5), 5), (Some(2), 2), (None, 3)] {
             write(&world, round).await;
             node(&world, round % 5)
+                .layout
                 .wish(&Wish::ReplicasOf(Db(0), own), true)
                 .unwrap();
             let settled = serve_until_it_rests(&world, round).await.settled();
@@ -574,6 +585,7 @@ fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
     simulate(async {
         let world = started(with_spares(4, 0), 7).await;
         node(&world, 0)
+            .layout
             .wish(&Wish::ReplicasOf(Db(0), Some(1)), true)
             .unwrap();
         world.rests(LONG).await.unwrap();
@@ -687,7 +699,10 @@ fn a_change_ends_although_the_only_one_that_was_to_own_something_is_gone_for_goo
         world.crash(3, Crash::Wipe);
         assert!(node(&world, 0).membership().layouts.change().is_some());
         sleep(Duration::from_secs(5)).await;
-        node(&world, 0).wish(&Wish::Remove(gone), true).unwrap();
+        node(&world, 0)
+            .layout
+            .wish(&Wish::Remove(gone), true)
+            .unwrap();
         let began = Instant::now();
         while [0, 1, 2].iter().any(|at| {
             node(&world, *at)

@@ -21,7 +21,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
 }
 
 fn verdict(world: &World, by: usize, about: usize) -> Verdict {
-    let opinions = node(world, by).opinions();
+    let opinions = node(world, by).liveness.opinions();
     opinions
         .into_iter()
         .find(|(id, _)| *id == world.id(about))
@@ -143,12 +143,12 @@ fn a_cut_is_told_from_a_death() {
             Verdict::Away,
             "nobody is left who could be asked"
         );
-        assert!(node(&world, 0).is_lonely());
+        assert!(node(&world, 0).members.is_lonely());
         world.calm();
         sleep(Duration::from_secs(5)).await;
         assert!(
             (1..5).all(|about| verdict(&world, 0, about) == Verdict::Live)
-                && !node(&world, 0).is_lonely()
+                && !node(&world, 0).members.is_lonely()
         );
         world.end();
     });
@@ -162,15 +162,17 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
         let removal = Wish::Remove(gone);
         assert!(
             node(&world, 0)
+                .layout
                 .wish(&removal, true)
                 .unwrap_err()
                 .contains("is live")
         );
         world.crash(3, Crash::Kill);
         noticed(&world, 0, 3).await;
-        node(&world, 0).wish(&removal, true).unwrap();
+        node(&world, 0).layout.wish(&removal, true).unwrap();
         assert!(
             node(&world, 0)
+                .layout
                 .wish(&removal, true)
                 .unwrap_err()
                 .contains("no member")
@@ -191,7 +193,7 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
         let mut member = node(&world, 0).membership().members[&gone].clone();
         (member.incarnation, member.state, member.decision) = (1_000, MemberState::Up, 0);
         for joining in [false, true] {
-            let throttle = node(&world, 1).admit(member.clone(), joining).await;
+            let throttle = node(&world, 1).members.admit(member.clone(), joining).await;
             assert!(
                 matches!(throttle, Ok(Reception::Dismissed(why)) if why.contains("was removed"))
             );
@@ -207,6 +209,7 @@ fn whoever_was_removed_is_told_and_never_admitted_again() {
         world.start(3);
         assert!(
             node(&world, 3)
+                .members
                 .dismissed()
                 .await
                 .contains("was removed from its cluster")
@@ -227,7 +230,9 @@ fn a_newcomer_of_whom_others_tell_meanwhile_is_not_taken_for_somebody_else() {
         };
         let mut told = here.membership();
         told.members.insert(newcomer.id, newcomer.clone());
-        let (throttle, ()) = tokio::join!(here.admit(newcomer, false), async { here.learn(&told) });
+        let (throttle, ()) = tokio::join!(here.members.admit(newcomer, false), async {
+            here.members.learn(&told)
+        });
         assert!(matches!(throttle, Ok(Reception::Known(_))), "{throttle:?}");
         world.end();
     });
@@ -245,6 +250,7 @@ fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
             ..node(&world, 0).member().unwrap()
         };
         let taken = node(&world, 0)
+            .members
             .admit(newcomer("n1"), true)
             .await
             .unwrap_err();
@@ -255,17 +261,25 @@ fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
         sleep(Duration::from_secs(5)).await;
         assert!(!lives(&world, 0, 1) && lives(&world, 2, 1));
         assert!(
-            node(&world, 0).admit(newcomer("n1"), true).await.is_err(),
+            node(&world, 0)
+                .members
+                .admit(newcomer("n1"), true)
+                .await
+                .is_err(),
             "others reach it"
         );
         world.crash(1, Crash::Kill);
         sleep(Duration::from_secs(5)).await;
         assert!(
-            node(&world, 0).admit(newcomer("n1"), false).await.is_err(),
+            node(&world, 0)
+                .members
+                .admit(newcomer("n1"), false)
+                .await
+                .is_err(),
             "who is a member has no need of a place"
         );
         assert_eq!(
-            node(&world, 0).admit(newcomer("n1"), true).await,
+            node(&world, 0).members.admit(newcomer("n1"), true).await,
             Ok(Reception::Known(1))
         );
         assert!(
@@ -287,16 +301,17 @@ fn a_node_outdoes_its_own_past_and_gives_way_to_another_in_its_place() {
         let (own, other) = (node(&world, 1), node(&world, 0));
         let mut past = own.membership();
         past.members.get_mut(&own.me).unwrap().incarnation = 500;
-        own.learn(&past);
+        own.members.learn(&past);
         assert_eq!(own.member().unwrap().incarnation, 501);
         sleep(Duration::from_secs(2)).await;
         assert_eq!(other.membership(), own.membership());
         let mut twin = own.membership();
         let member = twin.members.get_mut(&own.me).unwrap();
         (member.incarnation, member.peer_port) = (600, 77);
-        other.learn(&twin);
+        other.members.learn(&twin);
         assert!(
-            own.dismissed()
+            own.members
+                .dismissed()
                 .await
                 .contains("another node took the place of this one")
         );
@@ -315,6 +330,7 @@ fn news_of_members_reaches_all_of_many_nodes_within_seconds() {
         let began = Instant::now();
         let last = world.id(nodes - 1);
         node(&world, 0)
+            .layout
             .wish(
                 &Wish::Join {
                     node: last,

@@ -42,7 +42,12 @@ impl Cluster {
             .map(|id| (0..nodes).find(|at| world.id(*at) == *id).unwrap())
             .collect();
         let cluster = Cluster { world, order };
-        while !cluster.node(0).coordinator.is_authoritative(Partition(0)) {
+        while !cluster
+            .node(0)
+            .coordinator
+            .terms
+            .is_authoritative(Partition(0))
+        {
             sleep(Duration::from_millis(10)).await;
         }
         cluster

@@ -23,7 +23,9 @@ fn terms_of_others(world: &Arc<World>) -> Vec<(Partition, Term)> {
         .partitions()
         .iter()
         .filter(|at| view.ring.owners(*at)[0] != world.id(2));
-    others.map(|at| (at, node.replica().term(at))).collect()
+    others
+        .map(|at| (at, node.replica().terms().latest(at)))
+        .collect()
 }
 
 /// A node that sees no peer yet takes itself for every partition's coordinator. It claims nothing until each member has

@@ -370,6 +370,7 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
                     .unwrap()
                     .0
                     .coordinator
+                    .terms
                     .is_authoritative(Partition(0))
             );
             assert_eq!(send(&world, at, words).await, expected, "{words}");

@@ -24,8 +24,8 @@ fn who_knows_a_later_term_is_heard_before_something_is_written_under_an_earlier_
             let node = cluster.world.id(cluster.order[2]);
             let term = |number| [(Partition(0), Term { number, node })];
             // The third had taken itself for the coordinator, and only one of its claims was heard.
-            cluster.node(2).replica().grant(&term(9)).unwrap();
-            cluster.node(0).replica().grant(&term(8)).unwrap();
+            cluster.node(2).replica().terms().grant(&term(9)).unwrap();
+            cluster.node(0).replica().terms().grant(&term(8)).unwrap();
             assert_eq!(
                 cluster.ask(0, STRICT, "DYNAMO.WITH W 3 GETSET k b").await,
                 bulk("a"),
@@ -50,10 +50,11 @@ fn who_took_itself_for_the_coordinator_while_it_was_alone_deposes_nobody_once_so
             // It has claimed, and nobody else had to grant it.
             let partition = Partition(0);
             let node = cluster.world.id(cluster.order[1]);
-            let number = cluster.node(0).replica().term(partition).number + 1;
+            let number = cluster.node(0).replica().terms().latest(partition).number + 1;
             cluster
                 .node(1)
                 .replica()
+                .terms()
                 .grant(&[(partition, Term { number, node })])
                 .unwrap();
             cluster.heal().await;
@@ -79,10 +80,11 @@ async fn with_a_later_term_elsewhere(seed: u64, parted: impl Fn(&Cluster) -> boo
     }
     let partition = Partition(0);
     let node = cluster.world.id(cluster.order[1]);
-    let number = cluster.node(0).replica().term(partition).number + 1;
+    let number = cluster.node(0).replica().terms().latest(partition).number + 1;
     cluster
         .node(1)
         .replica()
+        .terms()
         .grant(&[(partition, Term { number, node })])
         .unwrap();
     cluster.world.net.heal_all();

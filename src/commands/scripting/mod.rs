@@ -15,7 +15,6 @@ use super::core::errors::CommandError;
 use super::core::session::Session;
 use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use super::help;
-pub use super::script_host::{single_partition, verify};
 use crate::base::num::parse_i64;
 pub use crate::commands::core::requests::{AboutScripts, Script, ScriptCall};
 

@@ -1,8 +1,10 @@
-//! Which rows of a leaf two replicas hold differently: the side that pulls sends the hashes of its rows, the other answers
-//! with its rows that are not among them, and says which of the hashes it does not have. A leaf of very many rows is sent
-//! whole. So it is done with programs that cannot compare [key ranges](super::range_digests), and only with those.
+//! Answers a comparison by whole leaves: the peer sends the hashes of its rows, and gets the rows
+//! that are not among them and the hashes that this replica lacks.
+//!
+//! This version asks only by [key ranges](super::range_digests). The first release falls back to
+//! leaves when it pulls from a node that is not in its view.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -14,9 +16,6 @@ use crate::causality::Cell;
 use crate::model::Fault;
 use crate::replica::Replica;
 use crate::replica::region::row_hash;
-
-/// Most rows of a leaf that are compared by their hashes.
-const MOST_HASHES: usize = 1 << 14;
 
 /// What one side has of a leaf.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,73 +48,18 @@ impl Difference {
     }
 }
 
-/// One side's rows of some leaves, by their hashes: what the other side is asked about.
-#[derive(Debug, Default)]
-pub struct Hashed {
-    /// What is sent.
-    pub leaves: Vec<LeafHashes>,
-    rows: BTreeMap<u128, Bytes>,
-    /// Rows of leaves that are compared whole.
-    whole: Vec<Bytes>,
-}
-
-impl Hashed {
-    /// How many hashes there are to send.
-    pub fn len(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
-    }
-
-    /// Rows that this side has and the other side lacks, or has otherwise, on a page that began at `from`.
-    pub fn lacking(&self, found: &Difference, from: &[u8]) -> impl Iterator<Item = Bytes> {
-        let end = found.next.as_ref().map(|(_, row)| row);
-        let rows = found.lacking.iter().filter_map(|hash| self.rows.get(hash));
-        rows.filter(move |row| row[..] >= *from && end.is_none_or(|end| *row < end))
-            .cloned()
-    }
-
-    /// Rows of which nothing was said: whatever the other side sends, they are to be merged.
-    pub fn whole(&self) -> &[Bytes] {
-        &self.whole
-    }
-}
-
 impl Replica {
-    /// The hashes of this replica's visible rows of some leaves, of as many as make a request of sensible size; one at
-    /// least. Reads the store: what is in memory must be there.
-    pub fn hashed(&self, region: Region, leaves: &[u16]) -> Result<Hashed, Fault> {
-        let mut all = Hashed::default();
-        for leaf in leaves {
-            if all.len() > MOST_HASHES {
-                break;
-            }
-            let mut rows = Vec::new();
-            self.each_of_leaf(region, *leaf, |row, cell| {
-                rows.push((
-                    row_hash(self.hash_seed, row, &cell),
-                    Bytes::copy_from_slice(row),
-                ));
-            })?;
-            let whole = rows.len() > MOST_HASHES;
-            let hashes = if whole {
-                Vec::new()
-            } else {
-                rows.iter().map(|(hash, _)| *hash).collect()
-            };
-            all.leaves.push(LeafHashes {
-                leaf: *leaf,
-                hashes,
-            });
-            match whole {
-                true => all.whole.extend(rows.into_iter().map(|(_, row)| row)),
-                false => all.rows.extend(rows),
-            }
-        }
-        Ok(all)
+    /// The visible rows of a leaf with their hashes, for tests that ask as the first release does.
+    #[cfg(test)]
+    pub fn hashed(&self, region: Region, leaf: u16) -> Result<Vec<(u128, Bytes)>, Fault> {
+        let mut rows = Vec::new();
+        self.each_of_leaf(region, leaf, |row, cell| {
+            rows.push((
+                row_hash(self.hash_seed, row, &cell),
+                Bytes::copy_from_slice(row),
+            ));
+        })?;
+        Ok(rows)
     }
 
     /// What differs from another side's `leaves`, until rows are gathered that cost about `limit`; of the first leaf, rows

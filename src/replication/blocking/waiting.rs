@@ -301,7 +301,7 @@ impl Waiters {
     }
 
     /// The queues of the keys that this node coordinates.
-    pub fn queues(&self) -> &Arc<Queues> {
+    pub fn queues(&self) -> &Queues {
         &self.queues
     }
 }

@@ -78,7 +78,7 @@ impl Coordinator {
                 let feed = feed?;
                 feed.wanted.store(true, Ordering::Relaxed);
                 // A store that has failed is opened again only when no snapshot holds it.
-                self.replica.check_sound()?;
+                self.replica.intake().check_sound()?;
                 if feed.plan.changes {
                     self.check_speaks_for(&feed.regions)?;
                 }
@@ -120,7 +120,7 @@ impl Coordinator {
 
     /// Refuses regions of which this node may lack acknowledged writes. Stand-ins do not count: they have no old keys.
     fn check_speaks_for(&self, regions: &[Region]) -> Result<(), ExportError> {
-        self.replica.check_sound()?;
+        self.replica.intake().check_sound()?;
         let view = self.view.load();
         let speaks_for = |region: Region| {
             let owners = view.ring.owners_of(region);
@@ -185,7 +185,7 @@ impl Feed {
         let tap = self
             .plan
             .changes
-            .then(|| replica.tap(&self.plan.partitions, TAP_BYTES));
+            .then(|| replica.taps().open(&self.plan.partitions, TAP_BYTES));
         let mut first = Vec::new();
         let mut second = Vec::new();
         for region in self.regions.iter().filter(|_| self.plan.snapshot) {

@@ -10,6 +10,7 @@ use crate::base::kind::Tag;
 use crate::base::num::parse_i64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
 use crate::model::look::ExportedElement;
@@ -29,6 +30,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(migrate::delete_if),
     )
     .arity(3)
+    .events(Events::Step)
     .keys(Keys::FIRST),
     Spec::new(".IMAGE", "key", Group::Dynamo, Handler::Read(image))
         .arity(2)
@@ -48,6 +50,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(put),
     )
     .arity(-3)
+    .events(Events::Step)
     .keys(Keys::FIRST),
     Spec::new(
         ".FILL",
@@ -56,6 +59,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(fill),
     )
     .arity(-5)
+    .events(Events::StoringStep)
     .keys(Keys::FIRST),
     Spec::new(
         ".PFMERGE",
@@ -64,6 +68,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(hyperloglog::merge_given),
     )
     .arity(3)
+    .events(Events::Step)
     .keys(Keys::FIRST),
     Spec::new(
         ".REMOVE",
@@ -72,6 +77,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(remove),
     )
     .arity(3)
+    .events(Events::Step)
     .keys(Keys::FIRST),
 ];
 

@@ -385,6 +385,7 @@ impl Coordinator {
     /// Sum of this node's facts on some regions.
     pub async fn tally_here(self: &Arc<Self>, regions: &[Region]) -> Result<Tally, String> {
         self.replica
+            .intake()
             .check_sound()
             .map_err(|fault| fault.to_string())?;
         let _pinned = self.syncs.pin(regions);

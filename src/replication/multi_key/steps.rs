@@ -17,8 +17,9 @@ use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Clock, Dot, Moment, Payload, Stamp, Value, Version};
+use crate::commands::core::across::Steps;
 use crate::commands::core::errors::{NO_SUCH_KEY, SYNTAX, WRONG_TYPE};
-use crate::commands::core::spec::{Flags, Handler};
+use crate::commands::core::spec::Handler;
 use crate::commands::events::Classes;
 use crate::commands::set::{Operation, combine};
 use crate::commands::stream::Reading;
@@ -41,31 +42,32 @@ impl Coordinator {
         {
             return error.into_reply().into();
         }
-        let done = match task.spec.name {
-            "RENAME" => self.rename(&task, false).await,
-            "RENAMENX" => self.rename(&task, true).await,
-            "MSETNX" => self.set_all_if_none(&task).await,
-            "SMOVE" => self.move_member(&task).await,
-            "SINTERSTORE" => self.store_combined(&task, Operation::Inter).await,
-            "SUNIONSTORE" => self.store_combined(&task, Operation::Union).await,
-            "SDIFFSTORE" => self.store_combined(&task, Operation::Diff).await,
-            "ZUNIONSTORE" | "ZINTERSTORE" | "ZDIFFSTORE" | "ZRANGESTORE" => {
+        let done = match task.spec.steps {
+            Steps::Rename => self.rename(&task, false).await,
+            Steps::RenameIfAbsent => self.rename(&task, true).await,
+            Steps::SetAllIfNone => self.set_all_if_none(&task).await,
+            Steps::MoveMember => self.move_member(&task).await,
+            Steps::StoreSet(operation) => self.store_combined(&task, operation).await,
+            Steps::StoreSorted => {
                 self.store_scored(&task, |call, view| zset::to_store(call, view))
                     .await
             }
-            "GEOSEARCHSTORE" | "GEORADIUS" | "GEORADIUSBYMEMBER" => {
+            Steps::StorePlaces | Steps::StorePlacesLast => {
                 self.store_scored(&task, |call, view| geo::to_store(call, view))
                     .await
             }
-            "BITOP" => self.bit_operation(&task).await,
-            "PFMERGE" => self.merge_counts(&task).await,
-            "SORT" | "SORT_RO" => self.sort(&task).await,
-            "LMOVE" | "BLMOVE" | "RPOPLPUSH" | "BRPOPLPUSH" => self.move_between(&task).await,
-            "XREAD" | "XREADGROUP" => self.read_streams(&task).await,
-            _ if let Some(waits) = task.spec.waits => self.first_of(&task, waits).await,
-            _ if task.spec.flags.has(Flags::READONLY) => self.read_gathered(&task).await,
-            name => Err(Finished::not_done(format!(
-                "{name} needs all its keys in one slot"
+            Steps::BitOperation => self.bit_operation(&task).await,
+            Steps::MergeCounts => self.merge_counts(&task).await,
+            Steps::Sort => self.sort(&task).await,
+            Steps::MoveElement => self.move_between(&task).await,
+            Steps::ReadStreams => self.read_streams(&task).await,
+            Steps::FirstOf if let Some(waits) = task.spec.waits => {
+                self.first_of(&task, waits).await
+            }
+            Steps::Read => self.read_gathered(&task).await,
+            Steps::None | Steps::FirstOf => Err(Finished::not_done(format!(
+                "{} needs all its keys in one slot",
+                task.spec.name
             ))),
         };
         done.unwrap_or_else(|failed| failed)
@@ -245,7 +247,7 @@ impl Coordinator {
             args: &task.args,
         };
         let keys: Vec<&Bytes> = self.keys_of(task).collect();
-        let is_last = task.spec.name.starts_with("GEORADIUS");
+        let is_last = task.spec.steps == Steps::StorePlacesLast;
         let split = if is_last {
             keys.split_last()
         } else {

@@ -23,11 +23,12 @@ use crate::base::id::{Db, Region};
 use crate::base::num::parse_i64;
 use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::notify::Events;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::commands::node::pubsub::{Listening, News};
-use crate::commands::scripting::single_partition::{self, Around, What};
-use crate::commands::scripting::verify::Caller;
+use crate::commands::script_host::single_partition::{self, Around, What};
+use crate::commands::script_host::verify::Caller;
 use crate::commands::scripting::{AboutScripts, NO_SCRIPT, Notice, Script};
 use crate::commands::{Answer, Call, Session};
 use crate::lua::{self, Overseer, Permissions, Program};
@@ -47,6 +48,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
     Handler::Write(eval),
 )
 .arity(-7)
+.events(Events::Step)
 .keys(Keys::Found(keys))];
 
 /// Whether a command is a script.

@@ -21,6 +21,7 @@ use crate::base::num::parse_i64;
 use crate::causality::dot::put_dots;
 use crate::causality::{Cell, Dot, KeySummary, Payload};
 use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::notify::Events;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::transactions::WatchedKey;
@@ -39,6 +40,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 2] = [
         Handler::Write(exec),
     )
     .arity(-2)
+    .events(Events::Step)
     .keys(Keys::Found(keys)),
     Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
         .arity(2)

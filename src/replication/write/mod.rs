@@ -313,7 +313,7 @@ impl Coordinator {
 
     /// Whether this node's actor is its own beyond doubt.
     pub(super) fn may_give_dots(&self) -> bool {
-        self.replica.is_proven() && !self.replica.is_doubted()
+        self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
     }
 
     /// A node that has just started, or doubts its actor, soon has one that may give dots, or sees another that coordinates:
@@ -573,7 +573,7 @@ impl Coordinator {
     /// To be asked after the commit: a coordinator that was granted a later term here before that
     /// may have read without it.
     pub(super) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
-        let known = self.replica.term(region.partition);
+        let known = self.replica.terms().latest(region.partition);
         if known > term {
             fan_out.depose(known);
         }
@@ -603,7 +603,10 @@ impl Coordinator {
     ) -> FanOut {
         if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
             // Without it, giving back the region delivers what it has.
-            let _ = self.replica.keep_own(owner, &delta, self.env.now_ms());
+            let _ = self
+                .replica
+                .hints()
+                .keep_own(owner, &delta, self.env.now_ms());
         }
         self.start_fan_out(replica_slots, delta, under, conditional)
     }

@@ -26,7 +26,7 @@ use crate::base::id::{Region, Term};
 use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
 use crate::cluster::view::ReplicaSlots;
-use crate::commands::core::spec::Group;
+use crate::commands::core::handling::Mark;
 use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
@@ -503,5 +503,5 @@ fn removes(change: &RowChange) -> bool {
 
 /// Whether a client's context says what the command replaces: that of DYNAMO PUT and DEL, not of the commands between nodes.
 fn names_its_context(writing: &Writing) -> bool {
-    writing.task.spec.group == Group::Dynamo && !writing.task.spec.name.starts_with('.')
+    writing.task.spec.has(Mark::NamesContext)
 }

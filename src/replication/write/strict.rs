@@ -252,12 +252,12 @@ impl Coordinator {
     /// Goes through keys that have come to have several values: a write would mend them, but none
     /// may come.
     pub async fn mend_siblings(self: &Arc<Self>) {
-        for (region, row) in self.replica.take_new_siblings() {
+        for (region, row) in self.replica.new_siblings().take() {
             if self.view.load().coordinator(region.partition) == Some(self.view.load().me)
                 && self.may_be_deposed(region, &row)
                 && !self.mend_row(region, &row).await
             {
-                self.replica.note_new_siblings(region, &row);
+                self.replica.new_siblings().note(region, &row);
             }
         }
     }

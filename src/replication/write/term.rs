@@ -142,7 +142,7 @@ impl HeldTerms {
                 .filter(|_| place.authoritative)
                 .map(|granted_term| granted_term.term)
         })??;
-        (self.core.replica.term(partition) == term).then_some(term)
+        (self.core.replica.terms().latest(partition) == term).then_some(term)
     }
 
     /// Everything that the owners that granted `term` had of `partition` since has been pulled. Of
@@ -286,7 +286,7 @@ impl HeldTerms {
     pub fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = Claims::new();
         for (partition, next) in partitions {
-            let term = self.core.replica.term(partition);
+            let term = self.core.replica.terms().latest(partition);
             if term.node == self.core.view.load().me {
                 own.entry(next).or_default().push((partition, term));
             }
@@ -393,7 +393,7 @@ impl HeldTerms {
     /// The term that this node holds, if no later one is known.
     pub(in crate::replication) fn held(&self, partition: Partition) -> Option<GrantedTerm> {
         let granted_term = self.with(partition, |place| place.granted_term.clone())??;
-        (self.core.replica.term(partition) == granted_term.term).then_some(granted_term)
+        (self.core.replica.terms().latest(partition) == granted_term.term).then_some(granted_term)
     }
 
     /// Has the next command ask others to grant a term: too few of its granters answer.
@@ -438,7 +438,7 @@ impl HeldTerms {
         let nobody = Nodes::new();
         let holds = |held: &&(Region, Term, usize)| {
             let by = claimed.granted.get(&held.0.partition).unwrap_or(&nobody);
-            confirmed(held, by) && self.core.replica.term(held.0.partition) == held.1
+            confirmed(held, by) && self.core.replica.terms().latest(held.0.partition) == held.1
         };
         held.iter()
             .filter(|held| !holds(held))
@@ -471,7 +471,7 @@ impl HeldTerms {
         if claims.is_empty() {
             return false;
         }
-        let Ok((latest, ticket)) = self.core.replica.grant(&claims) else {
+        let Ok((latest, ticket)) = self.core.replica.terms().grant(&claims) else {
             return false;
         };
         let began = Instant::now();
@@ -493,12 +493,12 @@ impl HeldTerms {
         claimed.refused
             || latest
                 .iter()
-                .any(|(at, term)| self.core.replica.term(*at) != *term)
+                .any(|(at, term)| self.core.replica.terms().latest(*at) != *term)
     }
 
     /// The term that is held, or else the next one.
     fn to_claim(&self, partition: Partition) -> Term {
-        let known = self.core.replica.term(partition);
+        let known = self.core.replica.terms().latest(partition);
         if self.with(partition, |place| place.claimed).flatten() == Some(known) {
             return known;
         }
@@ -586,7 +586,7 @@ impl HeldTerms {
     /// Takes note of a term that a peer named.
     pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
         // What is not stored is heard of again.
-        let _ = self.core.replica.adopt(partition, term);
+        let _ = self.core.replica.terms().adopt(partition, term);
     }
 
     fn with<T>(

@@ -209,7 +209,8 @@ impl Sender<'_> {
     async fn send_snapshot(&mut self, export: &Export) -> Result<(), FollowError> {
         self.libraries = self
             .coordinator
-            .library_codes()
+            .libraries
+            .library_codes(&self.coordinator)
             .await
             .map_err(ExportError::Refused)?;
         let mut summary = self.while_waiting(export.measure()).await?;
@@ -312,7 +313,11 @@ impl Sender<'_> {
     async fn send_tick(&mut self) -> Result<usize, FollowError> {
         let mut commands = BytesMut::new();
         // If they cannot be read now, the next tick tries again.
-        if let Ok(libraries) = self.coordinator.library_codes().await
+        if let Ok(libraries) = self
+            .coordinator
+            .libraries
+            .library_codes(&self.coordinator)
+            .await
             && libraries != self.libraries
         {
             encode_command(

@@ -133,7 +133,7 @@ fn clients(server: &Server) -> ClientsFacts {
         connected: server.clients.len() as u64,
         max: server.settings.config().maxclients.into(),
         blocked: all.iter().filter(|client| client.blocked).count() as u64,
-        awaited_keys: server.node().coordinator.queues.key_counts(),
+        awaited_keys: server.node().coordinator.waiters.queues().key_counts(),
         max_input_buffer: most(|client| client.query_buffer),
         max_output_buffer: most(|client| client.output_buffer_peak),
     }
@@ -181,7 +181,7 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
         loading: server.is_starting(),
         unsynced_changes: committer.last().0.saturating_sub(committer.synced().0),
         last_sync_s: server.synced_s(server.samples.lock().synced_s),
-        writable: server.node().replica().check_healthy().is_ok(),
+        writable: server.node().replica().intake().check_healthy().is_ok(),
         disk_bytes: usage.disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
         delayed_syncs: 0,
@@ -375,16 +375,20 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
             server
                 .node()
                 .replica()
+                .intake()
                 .check_healthy()
                 .err()
                 .map_or(String::new(), |why| why.to_string()),
         ),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),
-        ("lonely", u8::from(server.node().is_lonely()).to_string()),
+        (
+            "lonely",
+            u8::from(server.node().members.is_lonely()).to_string(),
+        ),
         (
             "layout_disputes",
-            server.node().disputed().len().to_string(),
+            server.node().gossip.disputed().len().to_string(),
         ),
         ("replicas", layout.layout().replicas().all().to_string()),
         ("database_replicas", layout.layout().replicas().own_text()),
@@ -472,9 +476,9 @@ fn replication() -> Vec<(&'static str, String)> {
 
 /// What an operator looks at first: what is owed to others, and whether this node is well.
 fn health(server: &Server) -> Vec<(&'static str, String)> {
-    let (node, stats) = (&server.node(), server.node().replica().hint_stats());
+    let (node, stats) = (&server.node(), server.node().replica().hints().stats());
     let sum = |of: fn(&HintStats) -> u64| stats.values().map(of).sum::<u64>().to_string();
-    let status = node.sync_status();
+    let status = node.sync_schedule.sync_status();
     let flag = |yes: bool| u8::from(yes).to_string();
     let oldest = stats
         .values()
@@ -484,8 +488,8 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
     let age = oldest.map_or(0, |ms| server.now_ms().saturating_sub(ms) / 1000);
     vec![
         ("counted", flag(node.health().votes)),
-        ("amnesiac", flag(node.replica().is_amnesiac())),
-        ("alone", flag(node.is_lonely())),
+        ("amnesiac", flag(node.replica().identity().is_amnesiac())),
+        ("alone", flag(node.members.is_lonely())),
         ("hints", sum(|stats| stats.count)),
         ("hint_bytes", sum(|stats| stats.bytes)),
         ("hints_oldest_seconds", age.to_string()),
@@ -499,7 +503,8 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
         ("sync_overdue", status.overdue.to_string()),
         (
             "sync_never",
-            node.sync_pairs()
+            node.sync_schedule
+                .sync_pairs()
                 .iter()
                 .filter(|pair| !pair.once)
                 .count()
@@ -576,7 +581,7 @@ impl Census {
             owned: owned().count() as u64,
             coordinated: coordinated().count() as u64,
             catching_up: coordinated()
-                .filter(|partition| !coordinator.is_authoritative(*partition))
+                .filter(|partition| !coordinator.terms.is_authoritative(*partition))
                 .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
             without_quorum: with_fewer_than(&|db| coordinator.quorums.write_of(db).into()),

@@ -66,7 +66,12 @@ impl Server {
         page.whole(
             &m::WRITABLE,
             &[],
-            self.node().replica().check_healthy().is_ok().into(),
+            self.node()
+                .replica()
+                .intake()
+                .check_healthy()
+                .is_ok()
+                .into(),
         );
         page.whole(&m::MEMORY_ALLOCATED, &[], system::allocated());
     }
@@ -152,7 +157,7 @@ impl Server {
     }
 
     fn backup_age(&self, page: &mut MetricsPage) {
-        let (last, now) = (self.node().last_backup(), self.now_ms() / 1000);
+        let (last, now) = (self.node().backups.last_backup(), self.now_ms() / 1000);
         let good = last.good_ms.map(|ms| ms / 1000);
         // The backup of the latest scheduled time may still be running, so the one before it sets the limit.
         let config = self.settings.config();
@@ -186,11 +191,11 @@ impl Server {
             &["down"],
             census.nodes.saturating_sub(census.live),
         );
-        page.whole(&m::LONELY, &[], self.node().is_lonely().into());
+        page.whole(&m::LONELY, &[], self.node().members.is_lonely().into());
         page.whole(
             &m::LAYOUT_DISPUTES,
             &[],
-            self.node().disputed().len() as u64,
+            self.node().gossip.disputed().len() as u64,
         );
         page.whole(&m::REPLICAS, &[], ring.layout().replicas().all().into());
         for db in (0..self.node().options().databases).map(|db| db as u8) {
@@ -240,14 +245,18 @@ impl Server {
     fn standing(&self, page: &mut MetricsPage) {
         let node = self.node();
         page.whole(&m::COUNTED, &[], node.health().votes.into());
-        page.whole(&m::AMNESIAC, &[], node.replica().is_amnesiac().into());
-        page.whole(&m::ALONE, &[], node.is_lonely().into());
+        page.whole(
+            &m::AMNESIAC,
+            &[],
+            node.replica().identity().is_amnesiac().into(),
+        );
+        page.whole(&m::ALONE, &[], node.members.is_lonely().into());
         page.gauge(
             &m::CLOCK_SKEW_LIMIT,
             &[],
             node.options().max_skew.as_secs_f64(),
         );
-        let status = node.sync_status();
+        let status = node.sync_schedule.sync_status();
         page.gauge(
             &m::UNVERIFIED_OLDEST,
             &[],
@@ -268,7 +277,10 @@ impl Server {
     /// Series by node: as many as there are members, under the names that the operator gave them.
     fn peers(&self, page: &mut MetricsPage) {
         let view = self.node().coordinator.view.load_full();
-        let (hints, opinions) = (self.node().replica().hint_stats(), self.node().opinions());
+        let (hints, opinions) = (
+            self.node().replica().hints().stats(),
+            self.node().liveness.opinions(),
+        );
         for standing in view
             .nodes
             .values()
