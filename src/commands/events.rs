@@ -12,8 +12,7 @@ use smallvec::{SmallVec, smallvec};
 use super::core::call::Call;
 use super::core::handling::Mark;
 use super::core::notify::Events;
-use super::core::spec::{Group, Spec};
-use super::list;
+use super::core::spec::{Group, Handler, Spec};
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
@@ -102,6 +101,10 @@ pub struct Event {
 /// What a call has made of keys since the draft was saved, as events in Redis' order.
 pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     let mut events = Vec::new();
+    // At a read in a script, the draft still shows the changes of the write before it.
+    if matches!(call.spec.run, Handler::Read(_)) {
+        return events;
+    }
     for became in draft.changed_since() {
         if let Ok(row) = RowKey::decode(became.head.clone()) {
             events.extend(of_key(call, draft.now(), &row.key, &became));
@@ -191,11 +194,8 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
                     | Events::WritesList(_)
                     | Events::Expiry
                     | Events::StoringStep,
-                ) => false,
-                None => matches!(
-                    spec.group,
-                    Group::Hash | Group::Set | Group::List | Group::SortedSet | Group::Stream
-                ),
+                )
+                | None => false,
             };
             if edits {
                 for name in own_events(call, became, now) {
@@ -272,18 +272,15 @@ fn class_of(spec: &Spec) -> Classes {
     }
 }
 
-/// The events that a command declares for one key. Only a read declares none; it gets here in a
-/// script, with the changes of the write before it.
+/// The events that a command declares for one key.
 fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
-    let names = match (call.spec.events, call.spec.group) {
-        (Some(Events::Computed(names)), _) => names(call, became, now),
-        (None, Group::List) => list::move_events(call, became, now),
-        (None, Group::Hash) => smallvec!["hset"],
-        (None, Group::Dynamo) => smallvec!["set"],
-        (None, Group::Stream) if call.spec.container.is_empty() => SmallVec::new(),
-        _ => return smallvec![own_event(call.spec)],
-    };
-    names.into_iter().map(Bytes::from).collect()
+    match call.spec.events {
+        Some(Events::Computed(names)) => names(call, became, now)
+            .into_iter()
+            .map(Bytes::from)
+            .collect(),
+        _ => smallvec![own_event(call.spec)],
+    }
 }
 
 fn own_event(spec: &Spec) -> Bytes {

@@ -33,7 +33,7 @@ def main():
     cases += [(f"redynamo {word}", word_is_answered, word, *answer) for word, answer in WORDS.items()]
     for function in [compose_command, include_flag, eviction_policy, relative_logfile, admin_port_taken, wait_for_a_node,
                      local_without_a_count, health_of_a_full_disk, average_ttl, keepalive_probes, moved_to_ipv6,
-                     entries_read, scan_count, cached_cardinality, debug_sleep, active_expire]:
+                     entries_read, scan_count, cached_cardinality, debug_sleep, active_expire, events_of_a_script]:
         cases.append((function.__name__.replace("_", " "), function))
     for case in cases:
         with tempfile.TemporaryDirectory(prefix="redynamo-ordinary-") as directory, contextlib.chdir(directory):
@@ -197,9 +197,9 @@ def cached_cardinality():
 
 def debug_sleep():
     with node("--enable-debug-command", "yes") as port, socket.create_connection(("127.0.0.1", port)) as sleeper:
-        ask(port, "SET k v PX 1900")
-        sleeper.sendall(b"DEBUG SLEEP 2\r\n")
-        time.sleep(1)
+        has(ask(port, "SET k v PX 2900", "EXISTS k"), b":1")
+        sleeper.sendall(b"DEBUG SLEEP 3\r\n")
+        time.sleep(0.5)
         has(ask(port, "EXISTS k"), b":0")
 
 
@@ -210,6 +210,16 @@ def active_expire():
         has(ask(port, "INFO stats"), b"expired_keys:0")
         ask(port, "DEBUG SET-ACTIVE-EXPIRE 1")
         eventually(lambda: b"expired_keys:1" in ask(port, "INFO stats"))
+
+
+def events_of_a_script():
+    with node("--notify-keyspace-events", "KA") as port, socket.create_connection(("127.0.0.1", port), nodes.PATIENCE) as listener:
+        listener.sendall(b"SUBSCRIBE __keyspace@0__:k\r\n")
+        heard = listener.recv(4096)
+        ask(port, """EVAL "redis.call('hset', KEYS[1], 'f', 1) redis.call('hget', KEYS[1], 'f')" 1 k""", "DEL k")
+        while not heard.endswith(b"del\r\n"):
+            heard += listener.recv(4096)
+        equal(re.findall(rb":k\r\n\$\d+\r\n(\w+)", heard), [b"hset", b"del"])
 
 
 if __name__ == "__main__":

@@ -258,7 +258,7 @@ fn mpop_events(call: &Call, _: &Became, _: u64) -> EventNames {
 }
 
 /// The target of a move grows, its source shrinks, and a list that is both keeps its length.
-pub(super) fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
+fn move_events(call: &Call, became: &Became, _: u64) -> EventNames {
     let Ok((from, to)) = ends_moved(call) else {
         return EventNames::new();
     };
