@@ -24,7 +24,7 @@
 //!
 //! [`node`] assembles a node: what it answers its peers and what it does by itself. It reaches the world (time, chance,
 //! tasks, peers) only through [`env`](mod@env). There are two worlds: [`runtime`], of sockets, threads and signals, and
-//! [`sim`], of a seed, in which whole clusters run on one thread and break in every way that the seed says.
+//! `sim`, of a seed, in which whole clusters run on one thread and break in every way that the seed says.
 //!
 //! [`tls`] encrypts the connections of the real world. [`rdb`] reads and writes Redis' snapshots.
 //!
@@ -55,6 +55,7 @@ pub mod resp;
 pub mod ring;
 pub mod runtime;
 pub mod server;
+#[cfg(feature = "sim")]
 pub mod sim;
 pub mod storage;
 pub mod tls;
