@@ -133,7 +133,7 @@ fn first_configuration() -> String {
 #[test]
 fn a_configuration_file_of_the_first_version_is_taken_up() {
     let place = tempfile::tempdir().unwrap();
-    unpack("data-2.tar.gz", place.path());
+    unpack("data-2-d12b6ca.tar.gz", place.path());
     let file = place.path().join("redynamo.conf");
     // One value that is not a default shows that the file was read.
     let text = first_configuration().replace("slowlog-max-len 128", "slowlog-max-len 77");
