@@ -160,7 +160,7 @@ pub fn read_of(parts: Vec<Reply>) -> Option<KeyOutline> {
     })
 }
 
-/// `.EXPORTED_ELEMENTS key from`: where to go on, or nothing, then rows of its collections.
+/// `.PARCELS key from`: where to go on, or nothing, then rows of its collections.
 fn exported_elements(call: &Call, view: &mut View) -> Answer {
     let (exported_elements, next) = view.exported_elements(call.arg(1), call.arg(2))?;
     let exported_elements = exported_elements
