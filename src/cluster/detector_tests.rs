@@ -205,7 +205,7 @@ fn what_others_have_heard_tells_a_cut_from_a_death_and_decides_nothing() {
 }
 
 #[test]
-fn others_are_asked_about_whoever_is_in_doubt_now_and_then() {
+fn others_are_asked_about_a_peer_in_doubt_now_and_then() {
     let mut detector = Detector::new(TIMEOUT);
     detector.answered(NODE, at(0), Health::WELL);
     let asked: Vec<u64> = (0..100)

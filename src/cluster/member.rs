@@ -510,7 +510,7 @@ mod tests {
         }
 
         #[test]
-        fn whoever_was_removed_stays_removed(a in any_membership(), others in prop::collection::vec(any_membership(), 0..6)) {
+        fn a_removed_member_stays_removed(a in any_membership(), others in prop::collection::vec(any_membership(), 0..6)) {
             let mut removed = a.clone();
             let gone: Vec<NodeId> = removed.present().map(|member| member.id).collect();
             gone.iter().for_each(|id| assert!(removed.remove(*id) && !removed.remove(*id)));
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_removed_owns_nothing_and_leaves_its_name() {
+    fn a_removed_member_owns_nothing_and_leaves_its_name() {
         let mut all = of([member(1), member(2)]);
         assert!(all.remove(NodeId(2)));
         assert!(all.named("n2").is_none() && all.present().count() == 1);

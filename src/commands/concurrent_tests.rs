@@ -7,7 +7,7 @@ use super::harness::TestReplica;
 use crate::resp::Reply;
 
 #[test]
-fn both_sides_come_to_what_the_document_says_whoever_was_first() {
+fn both_sides_come_to_what_the_document_says_in_either_order() {
     for (before, one, other, asked, expected) in CASES {
         for (mine, theirs) in [(one, other), (other, one)] {
             let mut sides = [TestReplica::new(1), TestReplica::new(2)];
@@ -389,7 +389,7 @@ fn two_scores_of_a_member_are_siblings_one_answers_everywhere_and_a_context_reso
 
 /// 0.1 + 0.2 + 0.3 is another double than 0.1 + (0.2 + 0.3).
 #[test]
-fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_whoever_coordinates() {
+fn one_after_the_other_increments_of_a_score_add_up_as_in_one_redis_with_any_coordinator() {
     let mut sides = [TestReplica::new(1), TestReplica::new(2)];
     let mut score = 0.1f64;
     let mut at = 0;

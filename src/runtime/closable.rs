@@ -156,7 +156,7 @@ mod tests {
     use std::ops::ControlFlow;
 
     #[test]
-    fn a_closed_store_fails_whoever_still_holds_it() {
+    fn a_closed_store_fails_callers_that_still_hold_it() {
         let store = ClosableStore::new(Box::new(MemoryStore::new()));
         store
             .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)

@@ -104,7 +104,7 @@ fn a_disk_that_does_not_sync_is_sick_until_it_does() {
 }
 
 #[test]
-fn a_disk_that_hangs_ends_the_process_with_a_word_for_whoever_starts_it_again() {
+fn a_disk_that_hangs_ends_the_process_with_a_message_for_the_operator() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
         dir.path(),

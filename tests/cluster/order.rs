@@ -13,7 +13,7 @@ use super::wire::{Value, Wire, request};
 const DEPTH: usize = 1_000;
 
 #[test]
-fn replies_to_a_deep_pipeline_come_in_order_whoever_coordinates() {
+fn replies_to_a_deep_pipeline_come_in_order_with_any_coordinator() {
     let cluster = Cluster::of(3, &[]);
     for node in &cluster.nodes {
         let mut wire = node.wire();

@@ -302,7 +302,7 @@ fn fewer_databases_than_hold_keys_are_refused() {
 }
 
 #[test]
-fn whoever_cannot_join_says_why_tries_for_ever_and_ends_in_order_when_told() {
+fn a_node_that_cannot_join_says_why_tries_for_ever_and_ends_in_order_when_told() {
     let parent = tempfile::tempdir().unwrap();
     let mut first = Node::new(parent.path(), "first", &["--cluster-secret", "right"]);
     first.serve();

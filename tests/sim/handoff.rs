@@ -155,7 +155,7 @@ fn a_stand_in_that_dies_before_it_gave_back_does_so_when_it_returns() {
 }
 
 #[test]
-fn every_pair_of_owners_is_compared_within_a_period_and_whoever_is_away_shows() {
+fn every_pair_of_owners_is_compared_within_a_period_and_an_absent_owner_shows() {
     simulate(async {
         let world = started(config(3, 3, 16), 1).await;
         let period = world.config.options.sync_interval;

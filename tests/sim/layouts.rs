@@ -368,7 +368,7 @@ fn hears_that_it_was_removed(plant: Option<Plant>) -> bool {
 }
 
 #[test]
-fn whoever_was_removed_while_it_slept_is_not_listened_to() {
+fn a_node_removed_while_it_slept_is_not_listened_to() {
     assert_eq!(
         [None, Some(Plant::RemovedHeard)].map(hears_that_it_was_removed),
         [true, false]
@@ -581,7 +581,7 @@ fn a_database_gets_another_n_and_nobody_notices() {
 }
 
 #[test]
-fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
+fn a_node_that_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
     simulate(async {
         let world = started(with_spares(4, 0), 7).await;
         node(&world, 0)
@@ -632,7 +632,7 @@ fn whoever_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
 
 /// A silent member may hold data, so the first layout must no longer be recomputed without a transfer.
 #[test]
-fn whoever_comes_takes_no_places_from_one_that_took_the_first_writes_and_is_away() {
+fn a_joining_node_takes_no_places_from_one_that_took_the_first_writes_and_is_away() {
     simulate(async {
         let mut config = with_spares(3, 1);
         (

@@ -71,7 +71,7 @@ fn nobody_is_taken_for_dead_on_a_network_that_loses_every_fifth_message() {
 }
 
 #[test]
-fn whoever_dies_stops_or_is_cut_off_is_noticed_within_three_seconds_on_a_network_that_loses() {
+fn a_node_that_dies_stops_or_is_cut_off_is_noticed_within_three_seconds_on_a_network_that_loses() {
     simulate(async {
         for seed in 0..10 {
             let world = started(config(3, 3, 1), seed).await;
@@ -155,7 +155,7 @@ fn a_cut_is_told_from_a_death() {
 }
 
 #[test]
-fn whoever_was_removed_is_told_and_never_admitted_again() {
+fn a_removed_member_is_told_and_never_admitted_again() {
     simulate(async {
         let world = started(config(4, 3, 4), 1).await;
         let gone = world.id(3);

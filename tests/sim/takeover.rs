@@ -224,7 +224,7 @@ fn a_client_that_hops_between_two_coordinators_breeds_no_siblings_and_reads_its_
 }
 
 #[test]
-fn increments_are_exact_and_appended_words_stand_once_whoever_coordinates() {
+fn increments_are_exact_and_appended_words_stand_once_with_any_coordinator() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -322,7 +322,7 @@ async fn pop(cluster: &Cluster, at: usize, word: i64) {
 }
 
 #[test]
-fn a_queue_hands_out_each_word_once_and_in_order_whoever_coordinates() {
+fn a_queue_hands_out_each_word_once_and_in_order_with_any_coordinator() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;

@@ -139,7 +139,7 @@ fn who_leaves_coordinating_to_one_that_never_missed_it_says_under_which_term_it_
 
 /// What it missed had replaced a value that it still has: if the clock of that ran ahead, it would hide the next one.
 #[test]
-fn whoever_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_for_it() {
+fn an_owner_that_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_for_it() {
     for seed in 0..10 {
         simulate(async {
             let cluster = Cluster::start(3, seed).await;
@@ -183,7 +183,7 @@ fn whoever_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_for_it
 
 /// Back before anybody missed it, it sees the others one after the other, and takes each for the coordinator in turn.
 #[test]
-fn whoever_was_away_for_a_moment_deposes_nobody_once_something_is_written() {
+fn a_node_that_was_away_for_a_moment_deposes_nobody_once_something_is_written() {
     for seed in 0..10 {
         simulate(async {
             let mut config = config(3, 3, 1);

@@ -129,7 +129,7 @@ fn who_has_given_up_is_given_nothing() {
 }
 
 #[test]
-fn moves_go_on_to_whoever_waits_behind_them() {
+fn moves_go_on_to_clients_that_wait_behind_them() {
     simulate(async {
         let world = started(config(3, 3, 64), 6).await;
         let (one, other, pushed) = tokio::join!(

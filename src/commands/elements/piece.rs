@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_small_hash_stand_as_they_were_put_whoever_wrote_them() {
+    fn fields_of_a_small_hash_stand_as_they_were_put_whichever_node_wrote_them() {
         let (mut one, mut other) = (TestReplica::new(2), TestReplica::new(1));
         one.run("HSET h zeta 1 alpha 2 mid 3");
         one.run("HINCRBY h zeta 1");
