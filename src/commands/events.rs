@@ -1,8 +1,8 @@
 //! Keyspace events: the notifications that a command's changes cause (`notify-keyspace-events`).
 //!
-//! Events are read off what became of each key, not announced by each command: whether it is there before and after,
-//! whether it ends at another time, and the event that the command's declaration names. So no command can forget its own.
-//! Nor is a key forgotten that had ended and was written before anybody took it out: that it expired is told first.
+//! Commands do not announce events. Events are derived from each key's change (its existence and
+//! expiry before and after) and from the command's declaration, so no command can forget one. If a
+//! write finds an expired key that was not yet deleted, `expired` is published first.
 //!
 //! Deliberately absent: `keymiss` (reads are not watched), `evicted` and what modules do, of which there is none here.
 
@@ -81,13 +81,13 @@ impl Classes {
         self.0 & other.0 == other.0
     }
 
-    /// Whether anything is published at all: to neither place means no.
+    /// Whether any event is published. That requires `K` or `E`.
     pub const fn any(self) -> bool {
         self.0 & (Classes::KEYSPACE.0 | Classes::KEYEVENT.0) != 0
     }
 }
 
-/// Something that became of a key.
+/// A keyspace event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// Its class.
@@ -132,8 +132,8 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     spec.has(Mark::Bookkeeping) || became.looks_as_before(now)
 }
 
-/// The events of having deleted, since the draft was saved, what had ended: a key, or fields of a hash, and with the last of
-/// them the hash.
+/// The events for expired data that was deleted since the draft was saved: a key, or hash fields
+/// and, with the last field, the hash.
 pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
@@ -160,7 +160,7 @@ pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     events
 }
 
-/// What a call, made at `now`, made of a key.
+/// The events that a call at `now` causes for one key.
 fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Event; 2]> {
     let spec = call.spec;
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));

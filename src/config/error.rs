@@ -1,4 +1,4 @@
-//! What is said when a configuration cannot be used: where, which line, why, and what was probably meant.
+//! Configuration errors: the source, the line, the reason, and a suggested correction.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -72,7 +72,7 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// What is said of a name that no directive has, with the nearest name there is.
+/// The error for an unknown directive, which suggests the nearest known name.
 pub(super) fn unknown(name: &str) -> String {
     match nearest(name) {
         Some(known) => {

@@ -1,6 +1,6 @@
-//! What Redis learned after 7.2, and Valkey besides: accepted, so that a configuration made for them starts a node, and
-//! without meaning here. No pattern of `CONFIG GET` lists these: a client that knows Redis 7.2 does not expect them.
-//! Defaults are those of Redis 8.8 and Valkey 9.1.
+//! Directives of Valkey and of Redis after 7.2. They are accepted and ignored, so that a
+//! configuration for those servers starts a node. No `CONFIG GET` pattern lists them, because
+//! clients of Redis 7.2 do not expect them. Defaults are those of Redis 8.8 and Valkey 9.1.
 
 use super::redis::hidden;
 use super::table::{Directive, Mutability::Fixed, Mutability::Live, bytes, int};

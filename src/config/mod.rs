@@ -50,5 +50,5 @@ pub const REDIS_VERSION: &str = "7.2.4";
 /// What names of environment variables begin with.
 pub const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
 
-/// What the variables begin with that hold the secrets of a command line.
+/// The prefix of the environment variables that carry the secrets of a command line.
 pub const HIDDEN_PREFIX: &str = "REDYNAMO_HIDDEN_";

@@ -1,5 +1,5 @@
-//! What the settings amount to, in lines for people: what a node tells when it starts, and what of
-//! it does not work as a user of Redis expects.
+//! The summary of the settings that a node prints at startup, and warnings about settings that work
+//! differently than in Redis.
 
 use super::texts::Values;
 use super::typed::Config;

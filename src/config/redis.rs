@@ -1,6 +1,6 @@
-//! What Redis 7.2 knows and this store has no meaning for: accepted, checked and answered by `CONFIG GET` as there, so
-//! that an existing redis.conf and every tool's `CONFIG SET` go through; and what would be dangerous to accept in
-//! silence. Names, bounds and defaults are those of Redis 7.2.
+//! Directives of Redis 7.2 that have no effect here. Most are accepted, validated and shown by
+//! `CONFIG GET`, so that an existing redis.conf and the `CONFIG SET` of tools work. Those that
+//! would be dangerous to ignore are refused. Names, bounds and defaults are those of Redis 7.2.
 
 use super::special;
 use super::table::{

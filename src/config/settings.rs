@@ -232,8 +232,9 @@ fn shown(values: &Values, directive: &Directive) -> String {
 /// A directive, the one of its names that was used, and a value for it.
 type Assignment<'v> = (&'static Directive, &'static str, &'v [u8]);
 
-/// The directives that the names stand for, checked in Redis' order: unknown, not to be changed, named twice. What may not
-/// be changed and is not is left out: tools set what they have just got.
+/// Looks up the directives, and checks in Redis' order: unknown, immutable, named twice. An
+/// immutable setting that is given its current value is skipped, because tools write back what they
+/// have read.
 fn resolve<'v, N: AsRef<[u8]>, V: AsRef<[u8]>>(
     pairs: &'v [(N, V)],
     values: &Values,

@@ -84,7 +84,7 @@ fn flags(arguments: &[String]) -> Result<Vec<Statement>, ConfigError> {
     Ok(statements)
 }
 
-/// `arguments` without what they say of directives that are said otherwise: `names`.
+/// `arguments` without the flags for the directives in `names`.
 pub fn without(arguments: &[String], names: &[&str]) -> Result<Vec<String>, ConfigError> {
     let directive = |name: &str| table::find(name).map_or("", |directive| directive.name);
     let mut left = Vec::new();
@@ -214,7 +214,7 @@ impl Loader {
         }
     }
 
-    /// What redis.conf may hold that is no setting.
+    /// Handles the statements of redis.conf that are not settings.
     fn other(&mut self, name: &str, arguments: &[String]) -> Result<(), String> {
         match (name, arguments) {
             ("rename-command", [from, to]) => self.renamed.push((from.clone(), to.clone())),

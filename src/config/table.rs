@@ -82,7 +82,8 @@ pub enum Meaning {
     Ours,
     /// A directive of Redis: accepted, kept, answered, named once in the log, and nothing more.
     Ignored,
-    /// A directive of Redis of which only the default is accepted: anything else would promise what is not so.
+    /// A directive of Redis of which only the default is accepted: other values would promise
+    /// behaviour that is absent here.
     Refused,
 }
 

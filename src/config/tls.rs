@@ -41,9 +41,9 @@ pub struct TlsConfig {
     pub cluster_port: Requirement,
     /// TLS on the admin port.
     pub admin_port: Requirement,
-    /// What this node shows.
+    /// The certificate that this node presents.
     pub server: Option<KeyFiles>,
-    /// What it shows when it dials, if that is something else.
+    /// The certificate for outgoing connections, if it differs.
     pub client: Option<KeyFiles>,
     /// A file of trusted authorities.
     pub authority_file: Option<PathBuf>,

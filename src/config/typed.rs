@@ -56,11 +56,11 @@ pub struct Config {
     pub node_name: String,
     /// Nodes of another cluster name are turned away.
     pub cluster_name: String,
-    /// What nodes prove to each other that they know.
+    /// The secret with which nodes authenticate each other.
     pub cluster_secret: Option<Secret>,
-    /// What they may prove instead.
+    /// A second secret that is accepted as well.
     pub alternate_secret: Option<Secret>,
-    /// What fails together with this node.
+    /// This node's failure zone.
     pub zone: String,
     /// Share of the data, against the weights of other nodes.
     pub weight: u32,
@@ -100,7 +100,7 @@ pub struct Config {
     pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
     pub background_throttle: bool,
-    /// What 99 of 100 commands should not exceed; `None`: derived.
+    /// The target for the 99th percentile of command latency; `None`: derived.
     pub background_limit: Option<Duration>,
     /// Bytes a second that background work may always take.
     pub background_floor: u64,
@@ -128,7 +128,7 @@ pub struct Config {
     pub shutdown_timeout: Duration,
     /// How long a command takes that belongs into the slow log; `None`: none does.
     pub slowlog_slower_than: Option<Duration>,
-    /// Whether it keeps what became of them.
+    /// Whether the slow log keeps the traces of its commands.
     pub slowlog_trace: bool,
     /// `host:port` of the trace collector.
     pub trace_collector: Option<String>,
@@ -296,7 +296,7 @@ impl Config {
         })
     }
 
-    /// What no single row of the table can know.
+    /// Checks the constraints between settings.
     fn check(&self) -> Result<(), Unfit> {
         let n = self.replicas;
         let fits = [

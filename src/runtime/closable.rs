@@ -18,7 +18,7 @@ use crate::storage::{
 /// How often to look whether calls under way have ended.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// See the module.
+/// A store that can be closed while it is shared.
 pub struct ClosableStore {
     inner: ArcSwapOption<Box<dyn Store>>,
     fingerprint: Fingerprint,

@@ -23,7 +23,7 @@ pub fn probe(dir: &Path) -> io::Result<()> {
     written.and(removed)
 }
 
-/// Questions to a disk that may hang: one at a time, and none while it hangs.
+/// Runs operations on a disk that may hang: one at a time, and no new one while one hangs.
 pub struct Questions<T> {
     asked: Option<JoinHandle<T>>,
 }
@@ -35,7 +35,8 @@ impl<T> Default for Questions<T> {
 }
 
 impl<T: Send + 'static> Questions<T> {
-    /// Asks, and waits up to `time_limit`; none if there is no answer. An answer that comes later is for the next to ask.
+    /// Starts an operation and waits up to `time_limit`; `None` on timeout. A late result goes to
+    /// the next caller.
     pub async fn ask(
         &mut self,
         time_limit: Duration,

@@ -14,7 +14,7 @@ use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
-/// How long one who steps aside waits at most for the thread that takes over.
+/// How long a thread that gives up its tasks waits for another thread to take them over.
 const HANDOVER: Duration = Duration::from_millis(200);
 
 /// Production's [`Env`].
@@ -23,7 +23,7 @@ pub struct TokioEnv {
 }
 
 impl TokioEnv {
-    /// A world that reaches peers over `links`.
+    /// An environment that reaches peers over `links`.
     pub fn new(links: Arc<Links>) -> Self {
         TokioEnv { links }
     }

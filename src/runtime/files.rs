@@ -1,8 +1,9 @@
 //! The order of open files.
 //!
-//! When a process dies, Linux closes its files from the last place of their table to the first. Clients then learn of the death
-//! one after another, and some turn to another node before that one knows: it sends on what they ask, and cannot tell any more
-//! whether it was done. So peers' connections have the last places.
+//! When a process dies, Linux closes its descriptors from the highest to the lowest. A client that
+//! noticed the death before the peers would turn to one of them, which would forward its command to
+//! the dead node and be left with an unknown outcome. So peer connections get the highest
+//! descriptors.
 
 use std::net::TcpStream as Socket;
 

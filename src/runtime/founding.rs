@@ -1,12 +1,11 @@
 //! Which cluster a node belongs to, when its directory does not say so or others say otherwise.
 //!
-//! A node with an empty directory founds a cluster if it is told of nobody to join; or if the first
-//! address that it is to join is its own and none of the others answers. That may be a mistake: a
-//! node that has lost its disk does not know that it ever was a member. But the others do, and go
-//! on looking for it where it was. So the dialling node says which member it expects, and a node
-//! that is by itself and hears its own name from another cluster does not serve a second truth: if
-//! nothing was written here it begins anew and joins that cluster, else it ends and says what can
-//! be done. This also applies to a node that founded a cluster and is told later to join another.
+//! A node with an empty directory founds a cluster if it has no address to join, or if the first
+//! address is its own and no other answers. That is a mistake if the node is a member that lost its
+//! disk. The other members keep dialling its address, and name the member that they expect. A lone
+//! node that is addressed by its own name from another cluster stops serving: if it holds no data,
+//! it restarts and joins that cluster; otherwise it exits with advice. The same applies to a
+//! founder that is later told to join another cluster.
 //!
 //! Asking before founding would not do, since the nodes to ask may be down too.
 
@@ -35,7 +34,7 @@ pub struct ClusterClaim {
     pub clusters: String,
 }
 
-/// The first claim that was made on this node. All clones are one.
+/// The first claim that another cluster made on this node. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Claims(Arc<(OnceLock<ClusterClaim>, Notify)>);
 
@@ -61,7 +60,7 @@ impl Claims {
 /// Why a node does not go on.
 #[derive(Debug)]
 pub enum Halt {
-    /// It cannot.
+    /// The node has failed.
     Failed(StartError),
     /// Its directory holds nothing, and it is to join another cluster: one of its configuration, or of this address.
     BeginAnew(Option<String>),

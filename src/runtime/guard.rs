@@ -1,7 +1,6 @@
-//! The thread that notices when nothing moves: commits, or all the threads that serve. It needs
-//! none of those itself: a write that hangs may hold any of them, since any thread that waits for a
-//! commit may do it. Threads that compute are not held by a disk: a command over millions of
-//! elements ends by itself.
+//! The watchdog thread, which detects stalled commits and stalled serving threads. It depends on
+//! none of them, since any thread that waits for a commit may perform it and hang on the disk. A
+//! thread that uses CPU is not stalled: a command over millions of elements ends by itself.
 
 use std::io;
 use std::sync::Arc;

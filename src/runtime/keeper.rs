@@ -1,5 +1,5 @@
-//! The keeper of the node's store. It sees that the store has failed or that room runs out, and
-//! puts a node made over the store, opened again, in the old one's place.
+//! Watches the node's store for failures and low disk space. After a failure it reopens the store
+//! and replaces the node.
 //!
 //! ```text
 //! well ── a write or sync fails, or one hangs ──▶ sick: writes fail at once, reads go on, out of the quorums
@@ -7,10 +7,10 @@
 //!   └── peers and clients get the new node ◀── close, open, scan
 //! ```
 //!
-//! What the store had acknowledged is there when it is opened again; what was under way may be. So the node comes back as
-//! after a kill: above its old ceiling, catching up with the others before it coordinates. Little room is no failure: less is
-//! taken in, and all of it again when there is room. What cannot be mended here ends the process, for a supervisor to start
-//! it again.
+//! A reopened store has all acknowledged writes, and may have those that were in flight. So the
+//! node returns as after a kill: it issues dots above its old lease, and catches up before it
+//! coordinates. Low disk space is no failure: it only restricts writes until space is free. A
+//! failure that cannot be repaired ends the process, for a supervisor to restart.
 //!
 //! Client connections and peer links survive the swap. If the reopened store ends before the last commit, as the number
 //! of its last note shows, the disk has dropped writes and rule 6 (amnesia) applies.
@@ -48,7 +48,7 @@ const NOTICE: Duration = Duration::from_millis(100);
 const MENTION: Duration = Duration::from_secs(10);
 /// Pauses between probes of a sick disk: at first; at most, when it fails again and again.
 const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// A store that was well for so long is not failing again and again.
+/// After this long without a failure, the next one does not count as repeated.
 const WELL: Duration = Duration::from_secs(60);
 /// How long the disk may take for an answer about room, and for a probe.
 const TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
@@ -73,13 +73,13 @@ pub enum Ended {
     Lost(StartError),
 }
 
-/// What is left of the disk, and what there is to be left of it.
+/// The free disk space, and how much is required.
 struct Left {
     room: Room,
     needs: DiskNeeds,
 }
 
-/// See the module.
+/// Watches the store, and reopens it after a failure.
 pub struct Keeper {
     settings: Arc<Settings>,
     server: Arc<Server>,
@@ -99,7 +99,7 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// A keeper of the server's node, which lives this `life`.
+    /// A keeper of the server's node, whose open store is `life`.
     pub fn new(
         server: Arc<Server>,
         env: Arc<TokioEnv>,
@@ -161,7 +161,7 @@ impl Keeper {
         }
     }
 
-    /// The life that goes on now.
+    /// Returns the store that is open now.
     pub fn into_life(self) -> OpenStore {
         self.life
     }
@@ -304,7 +304,7 @@ impl Keeper {
         Ok(node)
     }
 
-    /// Lets `node` meet who is there, and puts it in the old one's place.
+    /// Tells `node` which peers are connected, and makes it the current node.
     async fn introduce(&self, node: Arc<Node>) {
         node.members.keep_membership();
         node.start();
@@ -338,7 +338,7 @@ impl Keeper {
     }
 }
 
-/// Opens what a life left that had `committed` batches with notes.
+/// Reopens a store to which `committed` batches with clock notes had been written.
 fn open(
     config: &Config,
     membership: &Membership,
@@ -363,7 +363,7 @@ fn open(
     }
 }
 
-/// Nobody is to wait for the next ping to learn how this node is.
+/// Tells all peers this node's state without waiting for the next ping.
 fn tell_everyone(node: Arc<Node>) {
     tokio::spawn(async move { node.gossip.ping_all().await });
 }

@@ -33,7 +33,7 @@ use crate::tls::Stream;
 const MAX_WAITING_BYTES: usize = 64 << 20;
 /// Most requests to one peer that may await an answer.
 const MAX_WAITING: usize = 65_536;
-/// From so many requests in flight on it is looked for those that nobody waits for any more.
+/// The least number of requests in flight at which abandoned ones are swept out.
 const LEAST_TO_SWEEP: usize = 1024;
 /// How long a connection may take to be made and trusted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,9 +66,9 @@ pub struct Links {
 #[derive(Default)]
 struct Link {
     state: Mutex<LinkState>,
-    /// Rung when there is something to write.
+    /// Notified when there is something to write.
     bell: Notify,
-    /// Rung when the peer has dialled: it is there.
+    /// Notified when the peer has dialled this node, which shows that it is up.
     there: Notify,
 }
 
@@ -77,7 +77,7 @@ struct LinkState {
     up: bool,
     /// It was made once, or an attempt failed.
     tried: bool,
-    /// What the peer's program can do, as far as this one can.
+    /// The features that both nodes have.
     features: u64,
     out: BytesMut,
     last_id: u64,
@@ -121,7 +121,7 @@ impl Links {
         }
     }
 
-    /// Tells a node that takes another's place who is linked now.
+    /// Tells a replacement node which peers are connected.
     pub fn introduce(&self, node: &Node) {
         let up = self
             .links
@@ -133,8 +133,8 @@ impl Links {
             .for_each(|id| node.gossip.met(id));
     }
 
-    /// Waits until each member has been met or is known to be away: what this node believes before that is nothing that
-    /// a client should be answered by.
+    /// Waits until each member was reached or found unreachable. Before that, this node's view is
+    /// too incomplete to serve clients.
     pub async fn first_attempts(&self, current: &CurrentNode, introduction: &Introduction) {
         self.begin_missing(current, introduction);
         let tried = async {
@@ -206,7 +206,8 @@ impl LinkState {
         waiting
     }
 
-    /// Nothing that was asked will be answered any more. What is still in the buffer has not left: the peer has not done it.
+    /// Fails all pending requests. Those still in the buffer were never sent, so the peer has not
+    /// run them.
     fn fall(&mut self) {
         self.up = false;
         self.tried = true;

@@ -146,7 +146,7 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
     }
 }
 
-/// Makes a refusal of what TLS has against the other side, so that the log names it.
+/// Turns a TLS error about the peer into a refusal, so that the log names it.
 fn explain_tls(error: Error) -> Error {
     match error
         .get_ref()
@@ -233,7 +233,8 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     }
 }
 
-/// Answers a dialler; with a link that both trust comes who it is, and what of its requests has arrived already.
+/// Accepts a peer's handshake. On success, returns the link, the peer's identity, and the request
+/// bytes that have arrived already.
 pub async fn accept(
     stream: &mut Stream,
     node: &Node,
@@ -421,8 +422,9 @@ pub async fn announce(seeds: &[String], introduction: &Introduction, node: &Node
     false
 }
 
-/// A member that sees nobody may have moved, or all others have: it goes on asking where it once joined. One that never had
-/// others may be told to join a cluster that was not there when it started.
+/// Keeps contacting the seeds while this member reaches no peer, since it or all others may have
+/// changed address. A node that never had peers may also be set to join a cluster that was down
+/// when it started.
 pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, current: CurrentNode) {
     while !seeds.is_empty() {
         sleep(ANNOUNCE_PAUSE).await;

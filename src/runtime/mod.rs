@@ -133,7 +133,8 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
     }
 }
 
-/// Clients that there are no files for would take those of the store.
+/// Lowers `maxclients` to fit the limit of open files, so that clients cannot take the store's
+/// descriptors.
 fn lower_maxclients(settings: &Settings) {
     let wanted = settings.config().maxclients;
     let most = server::file_limit::allow(wanted);
@@ -341,8 +342,8 @@ fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Stops a node that another cluster has claimed; answers what is to become of it. Nobody writes
-/// here any more when it is looked whether anything was written.
+/// Stops a node that another cluster has claimed, and decides how it goes on. Writes end before the
+/// check whether it holds data.
 fn end_claimed(
     node: &Node,
     life: OpenStore,
@@ -469,7 +470,7 @@ fn unreadable(config: &Config, error: &StoreError) -> StartError {
     }
 }
 
-/// The way out of damage that was found at the start.
+/// The error for damage found at startup, with advice on recovery.
 fn damaged(config: &Config, what: impl fmt::Display) -> StartError {
     let dir = config.dir.display();
     StartError(format!(

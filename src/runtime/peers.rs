@@ -32,9 +32,9 @@ const MAX_ANSWER_BYTES: usize = 16 << 20;
 #[derive(Default)]
 struct Answers {
     out: Mutex<BytesMut>,
-    /// Rung when there is something to write.
+    /// Notified when there is something to write.
     bell: Notify,
-    /// Rung when what there was is written.
+    /// Notified when the buffered answers have been written.
     written: Notify,
 }
 
@@ -175,9 +175,8 @@ async fn serve(
     }
 }
 
-/// Lets a request take effect now; its answer follows at once, or from a task of its own. What may
-/// last takes effect there, too: the peer does not count on an order among commands that it has not
-/// waited for.
+/// Applies a request now, and answers at once or from a separate task. A slow request runs entirely
+/// in that task: the peer expects no order among commands that it has not awaited.
 fn answer(node: &Arc<Node>, from: NodeId, id: u64, request: Request, answers: &Arc<Answers>) {
     if node.may_take_long(&request) {
         let (node, answers) = (node.clone(), answers.clone());

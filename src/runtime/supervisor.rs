@@ -59,7 +59,7 @@ impl Supervisor {
         matches!(self, Supervisor::Systemd(_))
     }
 
-    /// Clients are served.
+    /// Reports that the node serves clients.
     pub fn ready(&self) {
         if let Supervisor::Starter = self {
             // It may have waited long enough.
@@ -68,7 +68,7 @@ impl Supervisor {
         self.tell("READY=1\nSTATUS=Ready to accept connections\n");
     }
 
-    /// They no longer are.
+    /// Reports that the node is stopping.
     pub fn stopping(&self) {
         self.tell("STOPPING=1\nSTATUS=Stopping\n");
     }

@@ -16,7 +16,7 @@ use crate::storage::{MemoryStore, Store};
 /// Memory for rows, in bytes: there are none.
 const LITTLE: u64 = 1 << 20;
 
-/// The node for the time until there is one.
+/// Creates the placeholder node that is used during startup.
 pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
     let config = Config {
         maxmemory: Some(LITTLE),

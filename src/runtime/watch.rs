@@ -22,8 +22,8 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// A look at `now`, on any clock that only goes forward: for how long there was something to do (`goal` ahead of
-    /// `reached`) and nothing was done.
+    /// Returns how long work has been pending (`goal` ahead of `reached`) without progress. `now`
+    /// comes from any monotonic clock.
     pub fn look(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
         let since = self
             .looked
@@ -43,12 +43,13 @@ impl Watchdog {
 /// `disk-free-min` as it is if nobody sets it. Of a small disk an eighth is enough then.
 const USUAL_LEAST: u64 = 64 << 20;
 
-/// What there should be of free disk, and for what.
+/// The free disk space that is required, by purpose.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskNeeds {
-    /// What is set.
+    /// The value of `disk-free-min`.
     set: u64,
-    /// What counts of it. Only what makes room may use it: deletions the first half, merging and moving rows all of it.
+    /// The effective reserve. Only work that frees space may use it: deletions the first half,
+    /// compactions and flushes all of it.
     least: u64,
     /// For rows that are not in tables yet.
     unwritten: u64,
@@ -82,8 +83,8 @@ impl DiskNeeds {
         }
     }
 
-    /// What to take in when `free` bytes are left, if it was `before` until now. What was given up is taken up again only with
-    /// some to spare, so that it does not come and go.
+    /// Which changes to accept with `free` bytes left, given the previous level `before`. A
+    /// restriction is lifted only with some margin, so that it does not flap.
     pub fn intake(&self, free: u64, before: Intake) -> Intake {
         let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
         if free < self.least / 2 + spare(before == Intake::Nothing) / 2 {

@@ -1,4 +1,4 @@
-//! Holding clients to their rights: before each command, and when their user changes.
+//! Enforces ACL rights: before each command, and when a client's user changes.
 
 use super::Server;
 use super::host::client_facts;

@@ -21,9 +21,9 @@ pub struct Clients {
 
 /// A connection as others see it.
 pub struct Client {
-    /// Ends it when rung.
+    /// Notified to close the connection.
     pub kill: Notify,
-    /// Rung when it is to be told to go on elsewhere.
+    /// Notified to tell the client to move to another node.
     pub moving: Notify,
     /// When it was accepted.
     pub since: Instant,
@@ -47,7 +47,7 @@ pub struct ClientState {
     pub output: usize,
     /// The most of them so far, or the largest replies of one batch.
     pub output_peak: usize,
-    /// Ends its waiting while it waits in a command: with an error, or as if its time were over.
+    /// Unblocks the client: with an error, or as if it had timed out.
     pub unblock: Option<oneshot::Sender<bool>>,
     /// How far it is, if it follows this node as a replica.
     pub progress: Option<Box<FollowerProgress>>,

@@ -55,7 +55,8 @@ use crate::tls::Stream;
 /// Replies of a pipeline are written when they reach this size, not only at its end.
 const FLUSH_BYTES: usize = 256 * 1024;
 
-/// Requests after which others have their turn: about what one read brings of small ones.
+/// After this many requests the connection yields to other tasks: about one socket read of small
+/// requests.
 const TURN: usize = 1_000;
 
 /// How often a paused command looks whether the pause has been lifted.
@@ -83,7 +84,7 @@ struct Running {
 }
 
 impl Running {
-    /// One that neither the slow log nor a collector hears of.
+    /// A command that is neither traced nor considered for the slow log.
     fn unwatched(spec: Option<&'static Spec>, began: Instant) -> Running {
         Running {
             spec,
@@ -94,10 +95,10 @@ impl Running {
     }
 }
 
-/// What is still to be waited for, if anything is.
+/// The remaining asynchronous work of a request, if any.
 type Rest<'a> = Option<BoxFuture<'a, ()>>;
 
-/// What a client called, as far as there is such a command.
+/// The result of looking up a request's command.
 type Called = Result<&'static Spec, CommandError>;
 
 /// A connection being served.
@@ -113,14 +114,14 @@ struct Connection {
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
     /// Keys that the waiting ones touch.
     touched: SmallVec<[u64; 8]>,
-    /// Replies that are read while they are written, and before which byte of the buffer they belong.
+    /// Streamed replies, each with its offset in the output buffer.
     long: Vec<(usize, Protocol, Long)>,
     /// The commit that replies in the buffer wait for, and where in the buffer the first of them begins.
     commit: Option<(Ticket, usize)>,
     wrote: Wrote,
     /// Commands that wait for EXEC.
     queue: Vec<Queued>,
-    /// It was told to go on elsewhere.
+    /// Whether the client was told to move to another node.
     told: bool,
     slot_refresh: SlotRefresh,
     /// The last command has found nothing, and is to wait.
@@ -133,7 +134,8 @@ struct Connection {
 }
 
 impl Server {
-    /// Serves a client until it leaves or is ended. It counts from now on: others may be accepted before it has its turn.
+    /// Serves a client until the connection ends. The client is registered at once, because others
+    /// may be accepted before its task first runs.
     pub fn serve(
         self: Arc<Self>,
         socket: TcpStream,
@@ -334,8 +336,8 @@ impl Connection {
         }
     }
 
-    /// Starts a request. What has to be waited for before it, or after it, is a future of its own: whatever is awaited is
-    /// moved in memory first, as large as its largest step, and hardly any request waits here.
+    /// Starts a request, and returns any waiting as a boxed future. Few requests wait here, and an
+    /// async function would move its whole state in memory for each of them.
     fn serve_one<'a>(
         &'a mut self,
         node: &'a Arc<Node>,
@@ -449,7 +451,8 @@ impl Connection {
         }
     }
 
-    /// Takes what was started: an answer that is there, or one that comes. What may touch anything is waited for.
+    /// Accepts a started command's reply, ready or pending. A command that may touch any key is
+    /// awaited before the next starts.
     fn take_started<'a>(
         &'a mut self,
         started: Started,
@@ -474,7 +477,7 @@ impl Connection {
         None
     }
 
-    /// Takes an answer that is there; behind ones that are not, it waits for its turn.
+    /// Accepts a ready reply. It is queued if earlier replies are still pending.
     fn take_answer(
         &mut self,
         finished: Finished,
@@ -545,7 +548,7 @@ impl Connection {
         }
     }
 
-    /// Names of which some have long replies.
+    /// Writes named replies, some of which are streamed.
     fn put_named(&mut self, pairs: Vec<(Reply, Reply)>) {
         let (protocol, count) = (self.session.protocol, pairs.len() as u64 * 2);
         ReplyShape::Named.put_head(count, protocol, &mut self.output);
@@ -573,7 +576,7 @@ impl Connection {
         self.client.state.lock().unblock.is_some()
     }
 
-    /// Lets others see how the connection is now.
+    /// Copies the connection's state to the register that `CLIENT LIST` reads.
     fn publish(&mut self) {
         let mut state = self.client.state.lock();
         state.active = tokio::time::Instant::now();
@@ -617,7 +620,7 @@ fn is_http(args: &Arguments) -> bool {
     })
 }
 
-/// Whether a command asks for what becomes of another.
+/// Whether the command is the prefix `DYNAMO.TRACE`.
 fn explains(spec: Option<&Spec>) -> bool {
     spec.is_some_and(|spec| spec.has(Mark::Traces))
 }

@@ -30,7 +30,8 @@ pub type Wrote = Option<(crate::base::id::Region, crate::causality::Dot)>;
 pub type TouchedKeys = SmallVec<[u64; 2]>;
 
 impl Server {
-    /// The command or subcommand that a client calls, however many arguments there are; its names become the known ones.
+    /// Looks up the command or subcommand without checking its arity. Renamed commands get their
+    /// original names back in `args`.
     pub fn lookup(&self, args: &mut Arguments) -> Result<&'static Spec, CommandError> {
         match &self.renames {
             None => crate::commands::lookup(args),
@@ -38,8 +39,8 @@ impl Server {
         }
     }
 
-    /// Starts a request at `node`, of which [`Server::lookup`] said what it calls. With it the command, if it can be
-    /// called so.
+    /// Checks arity and rights, and starts a request at `node`. `called` comes from
+    /// [`Server::lookup`]. Also returns the command's declaration, unless the request was refused.
     pub fn start(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -178,7 +179,7 @@ impl Server {
         }
     }
 
-    /// Has everybody wait, and answers after it. An earlier pause resumes afterwards.
+    /// `DEBUG SLEEP`: pauses all clients, then replies. An earlier pause resumes afterwards.
     fn start_sleep(self: &Arc<Self>, ms: u64) -> Started {
         let asleep = Pause {
             until_ms: self.now_ms().saturating_add(ms),
@@ -218,7 +219,7 @@ impl Server {
     }
 }
 
-/// A command's reply with what became of it.
+/// A command's reply together with its trace.
 async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started) -> Finished {
     let (finished, steps) = coordinator.explained(trace, started).await;
     let took_us = i64::try_from(trace.age().as_micros()).unwrap_or(i64::MAX);
@@ -230,7 +231,7 @@ async fn explain(coordinator: &Arc<Coordinator>, trace: &Trace, started: Started
     Finished { reply, ..finished }
 }
 
-/// Looks at keys, and keeps what is seen with the session.
+/// `WATCH`: reads the state of the keys, and stores it in the session.
 fn start_watch(node: &Arc<Node>, session: &mut Session, keys: Vec<Bytes>) -> Started {
     let (coordinator, db, quorum) = (node.coordinator.clone(), session.db, session.quorum);
     let watched = session.watched.get_or_insert_default().clone();

@@ -1,4 +1,5 @@
-//! Open files: enough of them for all clients that may come, or fewer clients, so that the store and peers find theirs.
+//! The limit of open files. It is raised to fit all clients; failing that, fewer clients are
+//! admitted, so that the store and peers keep their descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -7,8 +8,7 @@ const OWN: u64 = 4096;
 /// As many of them are kept back where there are not enough for all: the store keeps up to 900 open.
 const LEAST_OWN: u64 = 1536;
 
-/// Lets this process open as many files as it needs for so many clients, as far as it may; answers for how many it then has
-/// files.
+/// Raises the limit of open files for `clients`, as far as permitted. Returns how many clients fit.
 pub fn allow(clients: u32) -> u32 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let needed = u64::from(clients) + OWN;

@@ -1,7 +1,8 @@
-//! How others go on without a node that is about to end. Owners get the hints that it keeps for them; clients leave: those that
-//! asked for it (`CLIENT MAINT_NOTIFICATIONS`) are told where to go on, and everybody is served until they have gone, or
-//! most of `shutdown-timeout` is over. So a restart costs them nothing. Other clients in cluster mode hear of it by a `MOVED` from any
-//! node when they next ask for something, and are given a moment for that.
+//! Graceful shutdown. The node delivers its hints to their owners. Clients that asked for notices
+//! (`CLIENT MAINT_NOTIFICATIONS`) are told where to reconnect, and the node keeps serving until
+//! they have left or most of `shutdown-timeout` has passed, so a restart costs them nothing. Other
+//! cluster clients get a `MOVED` from any node with their next command, and a short time to follow
+//! it.
 //!
 //! A client that waits in a command, or listens to messages, is not waited for: such connections do
 //! not move.
@@ -38,8 +39,8 @@ pub(super) fn grace_period(config: &Config) -> Duration {
 }
 
 impl Server {
-    /// Has others coordinate what this node does, its clients go to them, and owners have what is kept for them here. Ends at
-    /// once after `SHUTDOWN NOW`.
+    /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
+    /// Returns at once after `SHUTDOWN NOW`.
     pub async fn hand_over(&self) {
         let (node, time_limit) = (self.node(), grace_period(&self.settings.config()));
         if self.hurried.load(Ordering::Relaxed) || time_limit.is_zero() {
@@ -107,7 +108,7 @@ impl Server {
         }
     }
 
-    /// Rings for a client that wants to know; whether it can be expected to go.
+    /// Notifies a client that asked for notices. Returns whether it can be expected to leave.
     fn tell(&self, client: &Client) -> bool {
         let state = client.state.lock();
         let goes = match state.session.mode {
@@ -128,7 +129,8 @@ impl Server {
         !view.slots.ranges.is_empty() && view.slots.ranges.iter().all(|range| range.node != view.me)
     }
 
-    /// `host:port` of the node where a client is to go on, if there is any: not all at the same one.
+    /// `host:port` of the node to which a client should move, if any. Clients are spread over the
+    /// nodes.
     pub(super) fn successor(&self, client: &Session) -> Option<String> {
         let view = self.node().coordinator.view.load_full();
         let port = view

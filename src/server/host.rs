@@ -345,8 +345,7 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
     ))
 }
 
-/// Tells a node what is set and may change while it runs, and is not in what it was started with. Being told again
-/// changes nothing.
+/// Passes to a node the live settings that it was not constructed with. Idempotent.
 pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
@@ -366,7 +365,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .set(Classes::of(&config.keyspace_events));
 }
 
-/// What is set of background work.
+/// The settings of the background throttle.
 fn rules(config: &Config) -> Rules {
     Rules {
         throttle: config.background_throttle,

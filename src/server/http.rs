@@ -14,18 +14,18 @@ pub struct HttpRequest<'a> {
     pub path: &'a str,
 }
 
-/// What bytes amount to.
+/// The result of parsing the bytes received so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Parsed<'a> {
     /// The head of a request.
     Whole(HttpRequest<'a>),
-    /// More must come.
+    /// The head is incomplete.
     Partial,
-    /// No more need come.
+    /// The request is refused, whatever follows.
     Refused(Status),
 }
 
-/// What becomes of a request.
+/// An HTTP status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
     /// 200

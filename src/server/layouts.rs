@@ -33,7 +33,7 @@ impl Server {
         }
     }
 
-    /// A change, with the ids of those it is about.
+    /// Resolves the node names of a layout edit to ids.
     fn wish(&self, change: &LayoutEdit) -> Result<Wish, String> {
         let members = self.node().membership();
         let id = |called: &String| {
@@ -141,7 +141,8 @@ impl Server {
         ])
     }
 
-    /// What a change would move; or the one that is on its way does, or all that is staged would.
+    /// The data that `change` would move. Without one: the data that the change in progress or the
+    /// staged changes move.
     fn plan(&self, change: Option<&LayoutEdit>) -> Result<Reply, String> {
         let view = self.node().coordinator.view.load_full();
         let (members, subjects) = match change {
@@ -215,7 +216,7 @@ impl Server {
         ]))
     }
 
-    /// How far each node has come that is to own something, and what this one has pulled.
+    /// The progress of each future owner, and how much this node has pulled.
     fn transfers(&self) -> Reply {
         let node = self.node();
         let members = node.membership();

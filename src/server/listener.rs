@@ -189,7 +189,7 @@ impl Server {
     }
 }
 
-/// Clients that are sent away and still read at once.
+/// Limits how many rejected connections are drained at a time.
 static SENT_AWAY: Semaphore = Semaphore::const_new(32);
 
 /// How long it takes at most to notice that a client has left.

@@ -33,7 +33,7 @@ const LOGGED_EVERY: Duration = Duration::from_secs(10);
 const GRACE: Duration = Duration::from_secs(1);
 const LOOK: Duration = Duration::from_millis(250);
 
-/// See the module.
+/// Failed logins, and the connections that have not logged in yet.
 pub(super) struct Logins {
     /// By host and user: how many failed, and when the last one did.
     failures: Mutex<Cache<u128, (u32, Instant)>>,

@@ -1,14 +1,11 @@
 //! The client side of a node: connections, requests and replies.
 //!
-//! [`listener`] accepts, [`connection`] reads and writes, [`dispatch`] finds out what a request is
-//! and hands it to its handler, [`rename`] translates names; [`pubsub`] holds subscriptions,
-//! [`observe::monitor`] shows what is asked; [`host`] is the node as commands see it,
-//! [`observe::facts`], [`observe::sampler`] and [`observe::system`] what it knows of itself,
-//! [`observe::slow`] and [`observe::spikes`] what took long, [`handover`] how clients go elsewhere
-//! before the node ends, [`starting`] what they are told before it is there, [`slots`] how they
-//! hear of nodes that have gone, [`observe::hot`] which keys are used most, [`observe::spans`] what
-//! a collector of traces is sent, [`observe::survey`] how the whole cluster is; [`admin`] serves
-//! /metrics (which `measure` fills) and /health over [`http`].
+//! [`listener`] accepts clients, [`connection`] reads and writes, [`dispatch`] hands each request
+//! to its handler, and [`rename`] translates command names. [`pubsub`] holds subscriptions, and
+//! [`host`] is the node as commands see it. [`starting`] answers clients during startup,
+//! [`handover`] moves them away before shutdown, and [`slots`] tells them of nodes that have gone.
+//! [`observe`] has statistics, `MONITOR`, the slow log, latency spikes, hot keys, traces and
+//! cluster surveys. [`admin`] serves /metrics and /health over [`http`].
 //!
 //! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
 //! [`follow`] and `migrate` send data to Redis servers.
@@ -81,11 +78,11 @@ pub struct DiskSpace {
 
 /// What all connections of a node share.
 pub struct Server {
-    /// The node behind it, whichever it is.
+    /// The current node, which can be replaced while the server runs.
     pub current: CurrentNode,
     /// Its settings.
     pub settings: Arc<Settings>,
-    /// Names that its commands have; none when they have their own.
+    /// The names given by `rename-command`; `None` if no command is renamed.
     pub renames: Option<Renames>,
     /// Its certificates.
     pub tls: Arc<Tls>,
@@ -93,7 +90,7 @@ pub struct Server {
     pub clients: Clients,
     /// The users and their rights.
     users: Users,
-    /// Wakes clients that wait in a command when that has changed.
+    /// Wakes blocked clients when users change.
     users_changed: watch::Sender<()>,
     /// Held while a change of users is on its way to the other nodes.
     spreading: tokio::sync::Mutex<()>,
@@ -106,17 +103,17 @@ pub struct Server {
     pub pubsub: Arc<PubSub>,
     /// What scripts of several slots share.
     multi_partition: MultiPartitionScripts,
-    /// What was done.
+    /// Activity counters.
     pub stats: Stats,
-    /// What took long.
+    /// The slow log.
     pub slow: SlowLog,
     /// Which keys are used most.
     pub hot: HotKeys,
-    /// What is followed for a collector.
+    /// Traces for the OpenTelemetry collector.
     pub spans: Spans,
-    /// What took so long that LATENCY is to show it.
+    /// The spikes that `LATENCY` shows.
     pub spikes: Spikes,
-    /// What is looked at once a second.
+    /// Figures that are sampled once a second.
     pub samples: Mutex<Samples>,
     /// The disk as it was last looked at.
     disk: Mutex<DiskSpace>,
@@ -124,11 +121,12 @@ pub struct Server {
     pub started: Instant,
     /// 40 hex digits, other ones after each start.
     pub run_id: String,
-    /// Rung to stop the node.
+    /// Notified to stop the node.
     pub shutdown: Arc<Notify>,
     /// Recent assignments of slots to nodes.
     slots: Slots,
-    /// Number of the notice that clients get before it ends: the time of it, since libraries heed a number once.
+    /// The number of the shutdown notice. It is a timestamp, because client libraries heed each
+    /// number only once.
     pub last_notice: AtomicU64,
     /// Whether its node is not there yet.
     starting: AtomicBool,
@@ -201,7 +199,7 @@ impl Server {
         }
     }
 
-    /// How the disk is.
+    /// Records the latest measurement of disk space.
     pub fn note_disk(&self, disk: DiskSpace) {
         *self.disk.lock() = disk;
     }

@@ -1,8 +1,9 @@
 //! Multi-partition scripts.
 //!
-//! Scripts that use keys of several regions: they run where their client is, and each of their commands by itself, as those of
-//! a transaction do then: in order, each exact, together neither isolated nor all or nothing. On a node that is alone nothing
-//! comes in between on its thread.
+//! A script that uses keys of several regions runs on its client's node. Its commands run
+//! separately, like those of a multi-partition transaction: in order and each exact, but neither
+//! isolated nor atomic as a whole. On a single node, no other work interleaves on the script's
+//! thread.
 //!
 //! Half of such a script is worse than none. So its writes are idempotent ([`crate::replication::write::idempotency`]), it waits for replicas
 //! once it has written, and another node finishes it if this one ends ([`crate::replication::scripts::failover`]).
@@ -231,11 +232,12 @@ impl Server {
 
 /// The node that finishes a script if this node ends.
 enum Standby {
-    /// Nobody has been asked, since it has not written yet. It began with this database.
+    /// No standby was asked, because the script has not written yet. Holds the database in which it
+    /// began.
     Unasked(Db),
     /// There is none.
     None,
-    /// It knows.
+    /// A standby has the script's failover log.
     Told(FailoverHandle),
 }
 
@@ -246,23 +248,23 @@ struct MultiPartitionRun<'a> {
     session: Session,
     ticket: Option<Ticket>,
     wrote: Wrote,
-    /// That of its last idempotent write, or of its failover log.
+    /// The number of the script's last idempotent write, or of its failover log.
     number: u64,
     /// Another node may have done what comes next: it began the script, or took this one for gone and finished it.
     doubtful: bool,
     /// When the last write began.
     last: Instant,
-    /// What is known of what its next commands were answered.
+    /// Recorded replies to the script's next commands.
     replies: VecDeque<Reply>,
     standby: Standby,
     /// Replies that the standby has not been told, encoded.
     untold: BytesMut,
-    /// How many bytes there were of all.
+    /// The total size of the recorded replies, in bytes.
     told: usize,
 }
 
 impl MultiPartitionRun<'_> {
-    /// Before a write: from then on it matters that the script comes to its end.
+    /// Updates the standby before a write, after which the script must run to its end.
     fn update_standby(&mut self) {
         let untold = std::mem::take(&mut self.untold).freeze();
         match &self.standby {
@@ -303,7 +305,8 @@ impl MultiPartitionRun<'_> {
         }
     }
 
-    /// Half of a script is worse than one that takes longer: once it has written it tries again what was not done.
+    /// Runs one command. Once the script has written, a command that did not take effect is
+    /// retried: a slow script is better than half of one.
     fn perform(&mut self, spec: &'static Spec, args: &Arguments) -> Finished {
         let latest = Instant::now() + self.calling.node.coordinator.timeout * TIMEOUTS;
         loop {

@@ -78,7 +78,8 @@ impl Server {
         }))
     }
 
-    /// What only this node knows of itself; of others nil, or what follows from what they say.
+    /// The fields that a node knows only about itself. For peers they are nil, or derived from
+    /// their reports.
     fn known_of_itself(&self, myself: bool) -> [(&'static str, Reply); 4] {
         let bool_if = |known: bool, yes: bool| if known { Reply::Bool(yes) } else { Reply::Nil };
         let node = self.node();
@@ -115,7 +116,7 @@ impl Server {
         ]
     }
 
-    /// What is kept for whom.
+    /// The hints that this node keeps, by owner.
     fn hints(&self) -> Reply {
         let view = self.node().coordinator.view.load_full();
         let stats = self.node().replica().hints().stats();
@@ -474,7 +475,7 @@ fn described(
     ]
 }
 
-/// What is believed of a member, and why. There is no opinion on oneself.
+/// The failure detector's opinion of a member, with its evidence. A node has no opinion of itself.
 fn believed(
     view: &ClusterView,
     standing: &Standing,

@@ -1,4 +1,4 @@
-//! The subscribers of this node: their subscriptions, and what each has heard and was not sent yet.
+//! This node's subscribers: their subscriptions, and the messages queued for each.
 //!
 //! A message is put into the inbox of each who listens, under one lock of the register, so that two messages arrive
 //! everywhere in one order. The connection writes what is in its inbox whenever it waits for requests. An inbox is
@@ -54,11 +54,11 @@ struct Subscriber {
     names: BTreeSet<(Subscription, Bytes)>,
 }
 
-/// What one client has heard and was not sent yet.
+/// The messages that are queued for one client.
 pub struct Inbox {
     client: Arc<Client>,
     waiting: Mutex<Waiting>,
-    /// Rung when there is something in it.
+    /// Notified when a message arrives.
     bell: Notify,
 }
 
@@ -81,7 +81,7 @@ impl PubSub {
         }
     }
 
-    /// Has a client hear what is published under a name; false if it does already.
+    /// Subscribes a client to a channel or pattern; false if it was subscribed already.
     pub fn subscribe(
         &self,
         id: u64,
@@ -99,7 +99,8 @@ impl PubSub {
         added
     }
 
-    /// Ends that; false if it did not. A client without subscriptions keeps its inbox until it is [`PubSub::forget`]ten.
+    /// Unsubscribes a client; false if it was not subscribed. The client keeps its inbox until
+    /// [`PubSub::forget`].
     pub fn unsubscribe(&self, id: u64, kind: Subscription, name: &Bytes) -> bool {
         let mut register = self.register.write();
         let Some(subscriber) = register.clients.get_mut(&id) else {
@@ -112,7 +113,7 @@ impl PubSub {
         removed
     }
 
-    /// Has a client see what this node is asked from now on.
+    /// Starts `MONITOR` for a client.
     pub fn monitor(&self, id: u64, client: Arc<Client>) {
         let mut register = self.register.write();
         let inbox = register.subscriber(id, client).inbox.clone();
@@ -120,7 +121,7 @@ impl PubSub {
         self.monitored.store(true, Ordering::Relaxed);
     }
 
-    /// Ends that.
+    /// Stops `MONITOR` for a client.
     pub fn stop_monitoring(&self, id: u64) {
         let mut register = self.register.write();
         register.monitors.remove(&id);
@@ -128,7 +129,7 @@ impl PubSub {
             .store(!register.monitors.is_empty(), Ordering::Relaxed);
     }
 
-    /// Whether anybody sees what this node is asked.
+    /// Whether any client monitors this node.
     pub fn is_monitored(&self) -> bool {
         self.monitored.load(Ordering::Relaxed)
     }
@@ -376,7 +377,8 @@ impl Inbox {
         taken
     }
 
-    /// What was taken is written, or the connection counts it.
+    /// Stops counting the taken messages: they are written, or count towards the connection's
+    /// buffer.
     pub fn written(&self) {
         self.waiting.lock().writing = 0;
     }

@@ -91,7 +91,8 @@ impl Server {
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
-    /// What runs a script among the other commands of a transaction: none if it names no keys, may not run, or is not known.
+    /// The command that runs a script inside a transaction; `None` if the script declares no keys,
+    /// is refused, or is unknown.
     pub(super) async fn held_script(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -139,7 +140,8 @@ impl Calling {
         self.args.first().map_or(&[], |name| name)
     }
 
-    /// What the first line of the script forbids; or that not every node could hold it to its user's rights.
+    /// The error if the script's flags forbid this call, or if some node could not enforce the
+    /// user's rights.
     fn refusal(&self, session: &Session) -> Option<Reply> {
         forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(|| {
             session
@@ -188,8 +190,8 @@ impl Calling {
         }
     }
 
-    /// The first key that a script uses which names none; nothing if its first command is about no key. One that calls no
-    /// command at all has its answer already.
+    /// Finds the first key of a script that declares none; `None` if its first command has no key.
+    /// If the script calls no command, `Err` holds its reply.
     fn first_key(&self, session: &Session) -> Result<Option<Bytes>, Reply> {
         let mut looking = Looking {
             session,
@@ -231,7 +233,7 @@ impl Calling {
             .begin(&coordinator.env, name, given, function.is_some(), None)
     }
 
-    /// What runs it where a key lies.
+    /// The task that runs the script in the region of the key `place`.
     fn task(&self, session: &Session, place: &Bytes) -> Task {
         let (keys, rest) = (self.keys(), self.rest());
         script::task(
@@ -245,7 +247,7 @@ impl Calling {
         )
     }
 
-    /// Runs it where a key lies.
+    /// Starts the script in the region of the key `place`.
     fn start_held(self, session: &Session, place: &Bytes) -> Started {
         let coordinator = self.node.coordinator.clone();
         match coordinator.start(self.task(session, place)) {

@@ -1,6 +1,7 @@
-//! How clients in cluster mode that asked for notices (`CLIENT MAINT_NOTIFICATIONS`) hear of a node that answers for no slot
-//! any more: at once, also those that ask nothing because all of their commands wait for that node. Others, and of other
-//! changes all, are told by a `MOVED` when they next ask for something ([`super::connection`]).
+//! Notifies cluster clients that asked for it (`CLIENT MAINT_NOTIFICATIONS`) when a node no longer
+//! serves any slot. The notice is pushed at once, so it also reaches clients whose commands all
+//! wait for that node. Other clients, and other changes, rely on a `MOVED` for the next command
+//! ([`super::connection`]).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::resp::Reply;
 const KEPT: usize = 16;
 /// How long nodes may take one after the other to see the same change, in milliseconds.
 const SAME_MS: u64 = 10_000;
-/// The node may be another one by then.
+/// How often to fetch the current node again, which may have been replaced.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Recent assignments of slots to nodes, the current one last.
@@ -32,7 +33,7 @@ const LOOK: Duration = Duration::from_secs(1);
 pub(super) struct Slots(Mutex<VecDeque<Arc<ClusterFacts>>>);
 
 impl Slots {
-    /// Looks at who answers for what now, and says whether that is another one.
+    /// Records the current slot map, and returns whether it has changed.
     pub fn note(&self, node: &Node) -> bool {
         let mut kept = self.0.lock();
         if kept
@@ -48,7 +49,7 @@ impl Slots {
         true
     }
 
-    /// What a client knows that was told of `hash`, and what is so now.
+    /// The slot map with this `hash`, and the current one.
     fn since(&self, hash: u64) -> Option<(Arc<ClusterFacts>, Arc<ClusterFacts>)> {
         let kept = self.0.lock();
         let known = kept.iter().rev().find(|facts| facts.hash == hash)?;
@@ -57,7 +58,7 @@ impl Slots {
 }
 
 impl Server {
-    /// Rings for those who want to hear of it whenever other nodes answer for some slots.
+    /// Wakes the clients that asked for notices whenever slots move.
     pub async fn watch_slots(self: Arc<Self>) {
         loop {
             let moved = self.node().coordinator.slots_moved.clone();
@@ -76,7 +77,8 @@ impl Server {
         }
     }
 
-    /// What a client is to be told of slots that have moved, if that is for a notice; then it knows.
+    /// The notice of moved slots that is due to a client, if any. Records in the session that it
+    /// was told.
     pub(super) fn tell_of_slots(&self, session: &mut Session) -> Option<Reply> {
         if session.notices == Notices::Off {
             return None;
@@ -89,8 +91,8 @@ impl Server {
     }
 }
 
-/// Clients hear of a change from every node and heed a number once: so all give it the same one, and another one when the same
-/// happens again.
+/// The number of a notice. Clients hear of a change from every node and heed each number once, so
+/// all nodes derive the same number, and a new one if the change recurs later.
 fn number(hash: u64, now_ms: u64) -> i64 {
     let text = [hash.to_be_bytes(), (now_ms / SAME_MS).to_be_bytes()].concat();
     // As much as every language has whole numbers for.

@@ -62,7 +62,7 @@ impl Server {
         Ok(())
     }
 
-    /// Once the node is there, decides anew who a connection is that came before.
+    /// Repeats a login that was made during startup, now that the users are known.
     #[cold]
     pub(super) fn confirm_early_login(&self, session: &mut Session) {
         let Some((user, credential)) = session.early.take_if(|_| !self.is_starting()) else {

@@ -201,7 +201,7 @@ impl Server {
         }
     }
 
-    /// Refuses what a node of an earlier version would not keep to.
+    /// Fails if some node runs a version that would not enforce ACL users.
     pub(super) fn all_know_users(&self) -> Result<(), String> {
         let view = self.node().coordinator.view.load_full();
         match view.nodes.iter().find(|(id, _)| !view.can(**id, USERS)) {

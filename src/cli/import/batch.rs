@@ -89,7 +89,7 @@ fn other_groups(op: &TargetCommand) -> impl Iterator<Item = Group<'_>> {
 struct Place {
     ops: usize,
     lane: Option<usize>,
-    /// Of its last unit.
+    /// The wave of the group's last unit.
     wave: usize,
     /// Where its last unit is in the lane, if more ops may join it.
     open: Option<usize>,

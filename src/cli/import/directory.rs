@@ -49,7 +49,7 @@ impl StateDirectory {
         }
     }
 
-    /// Of the last run, if there was one.
+    /// The identity that the last run stored, if there was one.
     pub fn identity(&self) -> io::Result<Option<ImportIdentity>> {
         let mut text = String::new();
         (&self.lock).read_to_string(&mut text)?;

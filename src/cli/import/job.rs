@@ -12,7 +12,7 @@ use super::options::{Import, Origin};
 use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
 
-/// Between two attempts.
+/// The pause between two attempts.
 pub const PAUSE: Duration = Duration::from_millis(200);
 
 pub struct Job {
@@ -33,7 +33,7 @@ impl Job {
         matches!(self.options.origin, Origin::Server(_))
     }
 
-    /// A dry run does without.
+    /// Whether the import has a target; a dry run needs none.
     pub fn has_target(&self) -> bool {
         !self.facts.cluster_id.is_empty()
     }

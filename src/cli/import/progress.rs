@@ -35,7 +35,7 @@ pub struct ImportProgress {
     /// Bytes of the stage; the total is 0 if it is unknown.
     pub done: u64,
     total: u64,
-    /// As last saved.
+    /// The checkpoint that was saved last.
     pub at: Checkpoint,
     pub spool: Option<Arc<Spool>>,
     /// Whether keys wait for a node of the target to return.
@@ -50,7 +50,7 @@ impl ImportProgress {
 
 pub struct Display<'a> {
     job: &'a Job,
-    /// Of the slowest primary.
+    /// The stage of the slowest primary.
     pub stage: ImportStage,
     has_suspects: bool,
     printed: (String, Instant),

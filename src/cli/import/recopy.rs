@@ -24,7 +24,7 @@ const STREAM_DELAY: Duration = Duration::from_secs(2);
 struct Fetched<'a> {
     offset: u64,
     expires: Option<u64>,
-    /// To the command that was asked for.
+    /// The source's reply to the requested command.
     reply: &'a Reply,
 }
 

@@ -34,7 +34,7 @@ const LONG_NAME: &str =
 pub struct IncomingValue<'a> {
     pub kind: Type,
     pub expires: Option<u64>,
-    /// Of a stream, from [`pending_ids`].
+    /// A stream's pending ids, from [`pending_ids`].
     pub pending: Vec<StreamId>,
     pub items: &'a mut dyn FnMut() -> Result<Option<Item>>,
 }

@@ -14,7 +14,7 @@ use crate::resp::Reply;
 const JOINED_AMONG: usize = 10;
 const JOINED_WITHIN_MS: u64 = 60_000;
 
-/// See the module.
+/// The entries of `ACL LOG`.
 #[derive(Default)]
 pub struct DenialLog(Mutex<Entries>);
 

@@ -1,4 +1,4 @@
-//! How a session comes by its user, and keeps up with changes of it.
+//! Logs a session in, and keeps it up to date when its user changes.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::commands::core::denial::{CallSite, Denial};
 use crate::commands::{Call, Session};
 
 impl Session {
-    /// Becomes a user, if the credential is good for it; else nothing changes.
+    /// Logs the session in as `name` if the credential is valid; otherwise changes nothing.
     pub fn log_in(&mut self, users: &Users, name: &[u8], credential: Credential) -> bool {
         let generation = users.generation();
         let Some((user, removals)) = users.get(name) else {
@@ -36,7 +36,7 @@ impl Session {
         true
     }
 
-    /// Whether users have changed since it looked.
+    /// Whether any user has changed since the session last looked up its own.
     pub fn is_behind(&self, users: &Users) -> bool {
         self.login.generation != users.generation()
     }

@@ -21,14 +21,15 @@ pub struct Needs {
     pub place: usize,
     /// Whether it uses the connection's database.
     pub uses_db: bool,
-    /// Whether it has keys. Shard channels stand where keys do, and are none.
+    /// Whether the command has keys. Shard channels take key positions, but do not count as keys.
     pub has_keys: bool,
-    /// Of a command that touches one key and nothing else: where that stands, and rights that suffice with any options.
+    /// For a command that touches only one key: the key's position, and rights that suffice for any
+    /// options.
     pub one_key: Option<(usize, u8)>,
 }
 
 impl Needs {
-    /// The needs of a command; none of one that only nodes send.
+    /// The rights that a command needs; `None` for an internal command that only nodes send.
     #[inline]
     pub fn of(spec: &Spec) -> Option<&'static Needs> {
         static ALL: LazyLock<Vec<Needs>> =

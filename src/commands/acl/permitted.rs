@@ -19,7 +19,7 @@ pub(super) struct Permitted {
     from_all: bool,
     /// The rules since then, in lower case: whether each permits, and what it names.
     rules: Vec<(bool, Vec<u8>)>,
-    /// By the place of a command.
+    /// Whether each command is permitted, indexed by its place in the command table.
     whole: Vec<bool>,
     /// Commands that are permitted with one first argument only, as by `+select|0`.
     first_arguments: BTreeSet<(usize, Vec<u8>)>,

@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes};
 use super::user::User;
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 
-/// See the module.
+/// The replicated state of one user.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct UserRecord {
     /// The user's name.

@@ -73,7 +73,7 @@ fn any_fits(patterns: &[Pattern], name: &[u8], rights: u8) -> bool {
 /// Patterns in the order in which they were given; none stands for everything.
 type Patterns = Option<Vec<Pattern>>;
 
-/// See the module.
+/// A set of commands, with the keys, channels and databases that they may touch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Selector {
     pub commands: Permitted,
@@ -157,7 +157,7 @@ impl Selector {
         Ok(())
     }
 
-    /// The short way for a call with one key. Where it says no, [`Selector::check`] decides.
+    /// The fast path for a call with one key. If it returns false, [`Selector::check`] decides.
     #[inline]
     pub fn clearly_permits(&self, call: &Call, needs: &Needs, db: Db) -> bool {
         needs.one_key.is_some_and(|(at, rights)| {
@@ -259,7 +259,8 @@ impl Selector {
             .collect()
     }
 
-    /// None where all databases are permitted: Redis has no word for that, and is to read what is saved here.
+    /// The rule for databases; `None` if all are permitted, so that Redis, which has no such rule,
+    /// can read the saved file.
     pub fn database_word(&self) -> Option<Vec<u8>> {
         let numbers: Vec<String> = self
             .databases

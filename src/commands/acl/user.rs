@@ -12,7 +12,7 @@ use crate::commands::core::denial::{Denial, DenialReason};
 use crate::commands::{Call, Prefixed};
 use crate::resp::{Reply, inline};
 
-/// See the module.
+/// An ACL user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
     enabled: bool,
@@ -132,7 +132,7 @@ impl User {
         self.passwords.is_none()
     }
 
-    /// Whether a password is one of its own. Takes as long whichever it is, and wherever it differs.
+    /// Whether `given` is one of the user's passwords. Compares in constant time.
     pub fn has_password(&self, given: &PasswordHash) -> bool {
         let found = self.hashes().iter().fold(Choice::from(0), |found, known| {
             found | known.0.ct_eq(&given.0)

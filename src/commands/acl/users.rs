@@ -23,7 +23,7 @@ pub type Declared = BTreeMap<Bytes, User>;
 /// A user, and how often one of its name was removed before it.
 pub type Account = (Arc<User>, u64);
 
-/// See the module.
+/// The ACL users that this node knows.
 pub struct Users {
     /// Names this process' writes. Random, so that a node that lost its disk repeats no version.
     actor: u64,
@@ -34,7 +34,7 @@ pub struct Users {
 
 struct Table {
     records: BTreeMap<Bytes, UserRecord>,
-    /// What the records come to. It always has `default`.
+    /// The users that result from the records. Always includes `default`.
     accounts: BTreeMap<Bytes, Account>,
     /// The password of `default` on this node, as long as the cluster gives it none.
     requirepass: Option<PasswordHash>,
@@ -51,7 +51,7 @@ impl Default for Users {
 }
 
 impl Users {
-    /// Nobody but `default`.
+    /// Creates a registry that holds only the user `default`.
     pub fn new(actor: u64, requirepass: Option<PasswordHash>) -> Users {
         let mut table = Table {
             records: BTreeMap::new(),
@@ -69,7 +69,7 @@ impl Users {
         }
     }
 
-    /// A number that is another one after each change.
+    /// A counter that grows with each change of users.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -163,7 +163,7 @@ impl Users {
         self.touch();
     }
 
-    /// Takes in what another node knows, or the disk. Answers the records that changed.
+    /// Merges records from a peer or from disk. Returns the records that changed.
     pub fn merge(&self, records: &[UserRecord]) -> Vec<UserRecord> {
         let mut table = self.table.lock();
         let merged = |theirs: &UserRecord| table.change(&theirs.name, |mine| mine.merge(theirs));
@@ -216,7 +216,7 @@ impl Users {
 }
 
 impl Table {
-    /// Answers the record if it is another one afterwards.
+    /// Applies `change` to a user's record. Returns the record if it changed.
     fn change(&mut self, name: &[u8], change: impl FnOnce(&mut UserRecord)) -> Option<UserRecord> {
         let old = self.records.get(name);
         let mut new = old.cloned().unwrap_or_else(|| UserRecord::new(name));

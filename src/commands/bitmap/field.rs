@@ -69,7 +69,7 @@ impl Width {
     }
 }
 
-/// What becomes of what does not fit.
+/// How a result is handled that does not fit the integer's width.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Overflow {
     Wrap,
@@ -92,7 +92,7 @@ impl Overflow {
             .ok_or("ERR Invalid OVERFLOW type specified".into())
     }
 
-    /// `number` as it fits; none if it is not to be written.
+    /// Fits `number` into `width`; `None` if it overflows and must not be written.
     fn fit(self, number: i128, width: Width) -> Option<i128> {
         if (width.least()..=width.most()).contains(&number) {
             return Some(number);

@@ -1,7 +1,7 @@
 //! The bitmap family: strings as rows of bits, the first bit of a byte its highest.
 //!
-//! A bitmap is a string, so concurrent changes of one are siblings: bits that two sides set are not put together, as little
-//! as Redis' own active-active does it.
+//! A bitmap is a string, so concurrent changes become siblings. Bits set on two sides are not
+//! merged; Redis' own active-active replication does not merge them either.
 
 mod field;
 mod range;
@@ -128,7 +128,7 @@ fn offset(arg: &[u8], times: u64) -> Result<u64, CommandError> {
         .ok_or(BAD_OFFSET.into())
 }
 
-/// The byte in which a bit is, and what the bit counts there.
+/// The index of the byte that holds a bit, and the bit's mask in that byte.
 fn place(bit: u64) -> (usize, u8) {
     ((bit >> 3) as usize, 0x80 >> (bit & 7))
 }
@@ -263,7 +263,7 @@ impl Operation {
             .map(|(_, operation)| operation)
     }
 
-    /// What becomes of strings of any length; short ones are followed by zeros.
+    /// Applies the operation to strings of any length. Shorter strings are padded with zeros.
     pub fn of(self, texts: &[Bytes]) -> Vec<u8> {
         let longest = texts.iter().map(Bytes::len).max().unwrap_or_default();
         let mut out = texts.first().map(|text| text.to_vec()).unwrap_or_default();

@@ -21,14 +21,14 @@ pub enum Combine {
     AllOk,
 }
 
-/// What is made of several sets.
+/// An operation that combines several sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// What all have.
+    /// The intersection.
     Inter,
-    /// What any has.
+    /// The union.
     Union,
-    /// What the first has and no other.
+    /// The members of the first set that are in no other.
     Diff,
 }
 

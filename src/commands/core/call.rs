@@ -1,4 +1,4 @@
-//! A call: a command with its arguments, and a cursor over them that errs in Redis' words.
+//! A call: a command with its arguments, and a cursor over them that returns Redis' error messages.
 
 use bytes::Bytes;
 

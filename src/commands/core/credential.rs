@@ -9,7 +9,7 @@ use super::call::Call;
 use super::denial::Denial;
 use crate::base::id::Db;
 
-/// What a client shows to be a user.
+/// The credential with which a client logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Credential {
     /// Nothing: enough for a user with `nopass`.

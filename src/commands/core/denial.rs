@@ -4,7 +4,8 @@ use bytes::Bytes;
 
 use super::spec::Spec;
 
-/// What was missing. Of the denials of several selectors the greatest is told: that selector came nearest.
+/// The right that was missing. If several selectors deny a call, the greatest reason is reported,
+/// because that selector came closest to permitting it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DenialReason {
     /// The right to a database.
@@ -80,7 +81,7 @@ impl Denial {
         }
     }
 
-    /// One about something that is no argument.
+    /// A denial whose object is not an argument of the call.
     pub fn of(reason: DenialReason, object: &[u8]) -> Denial {
         Denial {
             reason,

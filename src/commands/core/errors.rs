@@ -87,7 +87,7 @@ pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub const NOT_A_FLOAT: &str = "ERR value is not a valid float";
 /// A string would grow past what one may hold.
 pub const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
-/// A database that there is not.
+/// The database number is out of range.
 pub const DB_OUT_OF_RANGE: &str = "ERR DB index is out of range";
 /// A key is to be copied or moved onto itself.
 pub const SAME_OBJECT: &str = "ERR source and destination objects are the same";
@@ -96,7 +96,7 @@ pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wron
 /// A key that must be there is not.
 pub const NO_SUCH_KEY: &str = "ERR no such key";
 
-/// A time that has no place on the clock. `name` as for [`wrong_arity`].
+/// The error for an expiry time that is out of range. `name` as for [`wrong_arity`].
 pub fn invalid_expire(name: &str) -> CommandError {
     format!(
         "ERR invalid expire time in '{}' command",

@@ -21,7 +21,7 @@ pub struct Facts {
     pub memory: MemoryFacts,
     /// Disk.
     pub persistence: PersistenceFacts,
-    /// What was done.
+    /// Activity counters.
     pub stats: StatsFacts,
     /// Other servers that get data from this node.
     pub replication: ReplicationFacts,
@@ -112,11 +112,11 @@ pub struct ClusterFacts {
     pub nodes: Vec<ClusterNode>,
     /// Runs of slots in order: first, last, and the index of their node.
     pub slots: Vec<(u16, u16, usize)>,
-    /// Differs when what clients keep of it differs.
+    /// A hash that changes when the topology that clients cache changes.
     pub hash: u64,
 }
 
-/// A node of it.
+/// One node of the cluster, as cluster mode shows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNode {
     /// 40 hex digits.
@@ -133,7 +133,7 @@ pub struct ClusterNode {
     pub started_ms: u64,
     /// It answers.
     pub live: bool,
-    /// It is the one that is asked.
+    /// Whether this is the node that answers.
     pub myself: bool,
 }
 
@@ -146,7 +146,8 @@ pub struct ClientsFacts {
     pub max: u64,
     /// Waiting in a command.
     pub blocked: u64,
-    /// Keys that clients wait for at this node, and those of them whose going is waited for, too.
+    /// How many keys have blocked clients at this node, and how many of those have a client that
+    /// also wakes on deletion.
     pub awaited_keys: (u64, u64),
     /// Largest input buffer lately, in bytes.
     pub max_input_buffer: u64,
@@ -208,7 +209,7 @@ pub struct PersistenceFacts {
     pub delayed_syncs: u64,
 }
 
-/// What was done.
+/// Activity counters.
 #[derive(Debug, Clone, Default)]
 pub struct StatsFacts {
     /// Connections accepted.
@@ -262,7 +263,7 @@ pub struct CpuFacts {
     pub user_us: u64,
 }
 
-/// A command's share of what was done.
+/// The statistics of one command.
 #[derive(Debug, Clone, Default)]
 pub struct CommandFacts {
     /// `get`, `client|list`.
@@ -286,7 +287,7 @@ pub struct KeyspaceFacts {
     pub db: Db,
     /// Keys.
     pub keys: u64,
-    /// Keys that end.
+    /// Keys with an expiry.
     pub expires: u64,
     /// Keys with several values.
     pub siblings: u64,
@@ -359,22 +360,22 @@ pub struct SlowEntry {
     pub addr: String,
     /// The client's name.
     pub name: Bytes,
-    /// What became of it, if that was kept.
+    /// The command's trace, if one was kept.
     pub steps: Vec<TracedStep>,
 }
 
-/// What a node did on the way to a reply, or heard.
+/// One step of a command's trace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TracedStep {
     /// Microseconds since the command came.
     pub at_us: u64,
     /// The node's name.
     pub node: String,
-    /// For people.
+    /// A readable description of the step.
     pub what: String,
 }
 
-/// What took long, of one kind.
+/// The latency spikes of one kind of event.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LatencyEvent {
     /// `command`, `commit`.

@@ -46,7 +46,7 @@ pub trait Host: Send + Sync {
     /// Whether a new connection is the user `default` without a login.
     fn needs_no_login(&self) -> bool;
 
-    /// Whether all nodes could keep to a change of users.
+    /// Checks that all nodes are able to enforce a change of users.
     fn may_change_users(&self) -> Result<(), String>;
 
     /// Replaces all users by those of the ACL file, or changes nothing.
@@ -76,10 +76,10 @@ pub trait Host: Send + Sync {
     /// Wakes a client that waits in a command; false if it does not.
     fn unblock(&self, client: u64, with_error: bool) -> bool;
 
-    /// Has a client hear what is published under a name; false if it does already.
+    /// Subscribes a client to a channel or pattern; false if it was subscribed already.
     fn subscribe(&self, client: u64, kind: Subscription, name: &Bytes) -> bool;
 
-    /// Ends that; false if it did not.
+    /// Unsubscribes a client; false if it was not subscribed.
     fn unsubscribe(&self, client: u64, kind: Subscription, name: &Bytes) -> bool;
 
     /// What a client is subscribed to, in the order of the names.
@@ -88,7 +88,7 @@ pub trait Host: Send + Sync {
     /// Has a client see every command that this node is asked, or ends that.
     fn monitor(&self, client: u64, on: bool);
 
-    /// Takes what a client has heard and was not sent yet.
+    /// Takes the messages that are queued for a client.
     fn messages(&self, client: u64) -> Vec<Reply>;
 
     /// Sends a message to the subscribers of all nodes; answers how many of them this node has.
@@ -124,7 +124,7 @@ pub trait Host: Send + Sync {
     /// How long calls took, per command that was called, in the order of their names.
     fn histograms(&self) -> Vec<Histogram>;
 
-    /// What took long, in the order of the names.
+    /// The events that had latency spikes, ordered by name.
     fn latency_events(&self) -> Vec<LatencyEvent>;
 
     /// Forgets these events, or all if none is named; answers how many there were.
@@ -170,7 +170,7 @@ pub enum PauseScope {
 }
 
 impl Pause {
-    /// Whether a command waits for its end. Among those that write are, as in Redis, messages and PFCOUNT.
+    /// Whether the pause holds a command. As in Redis, publishing and `PFCOUNT` count as writes.
     pub fn holds(&self, spec: &Spec) -> bool {
         // Another pause waits for the end of one that holds up everything, or would make that longer.
         let goes_on = spec.group == Group::Connection && !spec.has(Mark::Pauses);

@@ -9,7 +9,8 @@ pub enum OperatorRequest {
     Nodes,
     /// Hints, by the owner that they are kept for.
     Hints,
-    /// How old what was verified is, what is running, what was repaired, and the slice of background work.
+    /// The state of anti-entropy: age of the last comparisons, running syncs, repairs, and the
+    /// share of background work.
     Sync,
     /// When one partition was verified, with whom.
     SyncOf(Partition),
@@ -17,7 +18,7 @@ pub enum OperatorRequest {
     SyncNow(SyncScope),
     /// The keys that this node's clients use most lately.
     Hot,
-    /// The latest slow commands, with what became of them if that is kept: as many.
+    /// This many of the latest slow commands, with their traces if those were kept.
     Slow(usize),
     /// Coordinators and their terms: one partition, or all that this node owns.
     Terms(Option<Partition>),
@@ -52,7 +53,7 @@ pub struct Restore {
 pub enum Return {
     /// With its history, as another node's rows would: what was deleted since stays deleted.
     AsItWas,
-    /// By writes of its keys, but those that are there.
+    /// As new writes, skipping keys that exist.
     Anew,
 }
 
@@ -109,15 +110,15 @@ pub enum LayoutEdit {
 /// What is asked about layouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OfLayout {
-    /// The one in force, the one on its way, and what is staged.
+    /// The current layout, the change in progress, and the staged changes.
     Show,
     /// What a change would move; without one, what all that is staged would.
     Plan(Option<LayoutEdit>),
     /// Stage a change; in one go if it is to be committed.
     Change(LayoutEdit, bool),
-    /// Have all that is staged happen.
+    /// Commit all staged changes.
     Commit,
-    /// Drop it.
+    /// Discard all staged changes.
     Revert,
     /// How far the change on its way has come.
     Transfers,

@@ -52,7 +52,7 @@ pub struct News {
     pub shard: bool,
     /// Its name.
     pub channel: Bytes,
-    /// What was said.
+    /// The payload.
     pub message: Bytes,
 }
 

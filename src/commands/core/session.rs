@@ -35,7 +35,8 @@ pub struct Quorum {
     pub report: bool,
     /// Whether it is to say what became of the command step by step.
     pub trace: bool,
-    /// Whether a write that its coordinator leaves unanswered is looked for, and done if nobody has heard of it.
+    /// Whether writes are idempotent: if the coordinator does not answer, the outcome is looked up,
+    /// and the write is retried if no node knows it.
     pub insists: bool,
 }
 
@@ -51,7 +52,7 @@ impl Quorum {
         insists: false,
     };
 
-    /// This one, and where it leaves something open the other.
+    /// Fills the unset fields of this quorum from `other`.
     pub fn or(self, other: Quorum) -> Quorum {
         Quorum {
             read: self.read.or(other.read),
@@ -97,7 +98,7 @@ pub enum Notices {
     Off,
     /// To which address to go.
     Address,
-    /// That it must go: it knows where.
+    /// Only that the client must reconnect, without an address.
     Bare,
 }
 
@@ -178,9 +179,10 @@ pub struct Session {
     pub addr: String,
     /// `host:port` it connected to.
     pub laddr: String,
-    /// What it takes the cluster for.
+    /// Whether the client is in standalone or cluster mode.
     pub mode: ClientMode,
-    /// Hash of the slots that a client in cluster mode was last told of; none if it was sent to ask for them, and has not.
+    /// Hash of the slot map that a cluster client last received; `None` if the client was prompted
+    /// to refresh it and has not yet.
     pub slots_seen: Option<u64>,
     /// When it was told of those slots by a notice, in milliseconds since the epoch, if it has not asked for them since.
     pub slots_noticed_ms: Option<u64>,
@@ -269,7 +271,7 @@ impl Session {
         Ok(())
     }
 
-    /// Whether it is sent what it did not ask for.
+    /// Whether the connection receives pushes: it is subscribed or monitors.
     pub fn hears(&self) -> bool {
         self.monitors || self.subscribed.any()
     }
@@ -279,7 +281,7 @@ impl Session {
         self.subscribed.any() && self.protocol == Protocol::Resp2
     }
 
-    /// Back to what it was when it was accepted, but for what the library said of itself, as `RESET` in Redis.
+    /// Resets the session as Redis' `RESET` does. The client library's name and version stay.
     pub fn reset(&mut self, authenticated: bool) {
         let fresh = Session::new(
             self.id,
@@ -363,11 +365,11 @@ pub struct WatchedKey {
     pub db: Db,
     /// Its name.
     pub key: Bytes,
-    /// What it was when it was looked at: empty if it was absent.
+    /// The key's state at `WATCH`; empty if it was absent.
     pub seen: Bytes,
 }
 
-/// The keys that a connection watches, shared with looks that are under way.
+/// The keys that a connection watches, shared with the `WATCH` reads that are in flight.
 pub type Watched = Arc<Mutex<Vec<WatchedKey>>>;
 
 #[cfg(test)]

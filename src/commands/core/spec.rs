@@ -58,7 +58,7 @@ pub struct Spec {
     pub deprecated: Option<(&'static str, &'static str)>,
     /// Whether it is for machines only: COMMAND DOCS says `syscmd`.
     pub internal: bool,
-    /// How it waits when there is nothing for it; none if it does not.
+    /// How the command blocks; `None` if it never does.
     pub waits: Option<&'static Waits>,
     /// Whether, as it was called, it looks at keys that its arguments do not name (SORT with patterns): then it is run by
     /// steps, never over the rows of one partition. None for nearly all, which never do.
@@ -183,11 +183,12 @@ pub enum Handler {
     Read(fn(&Call, &mut View) -> Answer),
     /// On rows that it may change.
     Write(fn(&Call, &mut Draft) -> Answer),
-    /// On many partitions or nodes: it only says what is asked of them.
+    /// On many partitions or nodes: the function only parses the request.
     Cluster(fn(&Call, &Session) -> Result<ClusterCall, CommandError>),
-    /// Not by itself: it says with which quorum the command that follows runs, and at which argument that begins.
+    /// As a prefix: the function returns the quorum for the following command, and that command's
+    /// position.
     Prefix(PrefixOptions),
-    /// Not by itself: it says which script is called, and on what.
+    /// As a script: the function returns which script is called, and with which keys.
     Script(fn(&Call) -> Result<ScriptCall, CommandError>),
     /// Only its subcommands run.
     Container,
@@ -215,8 +216,8 @@ pub enum ClusterCall {
     RandomKey,
     /// Deletes all keys of this database, or of all of them.
     Flush(Option<Db>),
-    /// The image of `source` under another name, perhaps in another database. Answers 1, or 0 where there is nothing to
-    /// copy or something in the way.
+    /// Copies `source` to another name, possibly in another database. Replies 1, or 0 if the source
+    /// is absent or the destination may not be replaced.
     CopyTo {
         /// A key of this database.
         source: Bytes,
@@ -224,7 +225,7 @@ pub enum ClusterCall {
         destination: Bytes,
         /// The database of the other name; the executor knows how many there are.
         db: Db,
-        /// Whether what is there gives way.
+        /// Whether an existing destination is replaced.
         replace: bool,
     },
     /// A key to another database: copied unless something is in the way, then removed here. Answers 1 or 0.
@@ -251,7 +252,7 @@ pub enum ClusterCall {
     Listening(Listening),
     /// About the scripts that the cluster knows.
     Scripts(AboutScripts),
-    /// How all nodes are.
+    /// The status of all nodes.
     Status,
     /// Preference list of a key and what each replica holds.
     Where(Bytes),
@@ -259,7 +260,7 @@ pub enum ClusterCall {
     SetReaping(bool),
     /// Holds up this node's clients for a time.
     Sleep {
-        /// How many.
+        /// The duration in milliseconds.
         ms: u64,
     },
     /// How many other replicas have this connection's last write.
@@ -557,7 +558,7 @@ impl Spec {
         self
     }
 
-    /// Lets it wait when there is nothing for it.
+    /// Declares that the command blocks when it finds no data.
     pub const fn waits(mut self, waits: &'static Waits) -> Spec {
         self.waits = Some(waits);
         self

@@ -1,8 +1,8 @@
-//! Commands that wait until one of their keys has something for them: BLPOP and kin.
+//! Blocking commands, such as `BLPOP`.
 //!
-//! Such a command is an ordinary one that answers nothing (`Nil` or `NilArray`) when there is nothing for it; inside a
-//! transaction that is all there is to it. Elsewhere its declaration says how it waits, and the connection has it waiting:
-//! see `replication/blocking/waiting.rs`.
+//! A blocking command is an ordinary command that replies `Nil` or `NilArray` when it finds no
+//! data. Inside a transaction that reply is final. Elsewhere the connection blocks as the
+//! declaration says: see `replication/blocking/waiting.rs`.
 //!
 //! A command whose meaning depends on when it was called (`$` of XREAD) answers `Reply::NotYet`, with the arguments to
 //! use from then on.
@@ -24,9 +24,10 @@ pub struct Waits {
     pub timeout: fn(&Call) -> Result<Option<BlockTimeout>, CommandError>,
     /// Where among its arguments the keys stand that it waits for, in their order.
     pub keys: fn(&Call) -> Vec<usize>,
-    /// What a key must hold for its turn to come; none: it comes whenever the key changes, also when it goes.
+    /// The type that a key must hold to wake the client; `None` if any change wakes it, including
+    /// deletion.
     pub kind: Option<Kind>,
-    /// What it asks when the turn of one of these keys has come.
+    /// Builds the command to retry for the one key that became ready.
     pub alone: fn(&Call, usize) -> Arguments,
 }
 
@@ -54,7 +55,7 @@ impl BlockTimeout {
     }
 
     fn of(ms: f64) -> Result<BlockTimeout, CommandError> {
-        /// Later than this no clock goes.
+        /// The longest timeout in milliseconds that can be added to the clock without overflow.
         const MOST: f64 = (i64::MAX - (1 << 42)) as f64;
         match ms {
             _ if ms >= MOST => Err("ERR timeout is out of range".into()),

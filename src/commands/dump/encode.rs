@@ -57,7 +57,7 @@ impl KeyEncoder {
         }
     }
 
-    /// Takes the next row, without what clears hide of it.
+    /// Adds the next row, from which the caller has removed the versions that clears hide.
     pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
         let tag = RowKey::split(row)
             .map(|(tag, _)| tag)

@@ -209,7 +209,8 @@ impl Of {
         Ok(Some(Of { kind, name }))
     }
 
-    /// What it is in what the key holds: a member of a sorted set, if there is one; the element at an index.
+    /// Resolves the element against the key's content: to a sorted-set member if the key holds a
+    /// sorted set, or from a list index to its row.
     fn settled(self, look: &mut impl Look, key: &[u8]) -> Result<Of, CommandError> {
         let held = |look: &mut _, kind| Look::holds(look, key).map(|holds| holds.part(kind));
         match self.kind {

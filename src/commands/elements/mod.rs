@@ -26,11 +26,11 @@ pub fn member_of(element: &Element) -> Bytes {
     name::member_of(&element.name)
 }
 
-/// Replies of more elements are read while they are written: nobody else waits for the region meanwhile, and memory holds a
-/// part of them at a time.
+/// Replies with more elements are streamed, so that the region is not locked meanwhile and only one
+/// part is in memory at a time.
 pub const READ_AT_ONCE: u64 = if cfg!(test) { 8 } else { 4_096 };
 
-/// All elements of what was opened, as one reply; `show` says what is returned of each.
+/// All elements of an opened collection as one reply; `show` renders each element.
 pub fn all<const N: usize>(
     view: &mut View,
     key: &[u8],
@@ -63,7 +63,8 @@ pub fn all<const N: usize>(
     Ok(shape.reply(items))
 }
 
-/// So many elements of what was opened, from one on, as a reply that is read while it is written. There must be as many.
+/// A streamed reply of consecutive elements of an opened collection. The caller ensures that enough
+/// of them exist.
 pub fn scrolled<const N: usize>(
     view: &mut View,
     key: &[u8],
@@ -92,13 +93,14 @@ pub fn scrolled<const N: usize>(
 /// A number of elements to draw.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Draw {
-    /// So many different ones, or all there are.
+    /// This many distinct elements, or all if there are fewer.
     Different(u64),
-    /// So many, each of all.
+    /// This many elements, with repetition.
     Any(u64),
 }
 
-/// Draws elements of what was opened at random; of different ones no more than there are.
+/// Draws random elements of an opened collection. A draw of distinct elements is limited to its
+/// size.
 pub fn draw(
     look: &mut impl Look,
     key: &[u8],
@@ -147,7 +149,8 @@ fn draw_one(
     held: HeldKind,
     rng: &mut Rng,
 ) -> Result<Option<Element>, Fault> {
-    /// Gaps between hashes differ in length; of so many in a row each is as likely as the next.
+    /// Gaps between hashes differ in length, so a draw picks uniformly among this many consecutive
+    /// elements.
     const NEIGHBOURS: usize = 16;
     let from = (rng.next_u64() >> 1).to_be_bytes();
     let mut near = Vec::new();
@@ -218,8 +221,9 @@ fn sample(
     Ok(kept)
 }
 
-/// SSCAN, HSCAN and ZSCAN: `show` says what is returned of an element, and is told whether Redis would have it in one piece with all
-/// others. Then it is returned with them, whatever COUNT and the cursor say.
+/// Implements `SSCAN`, `HSCAN` and `ZSCAN`. `show` renders an element, and is told whether Redis
+/// would encode the collection compactly. Such a collection is returned whole, regardless of
+/// `COUNT` and the cursor.
 pub fn scan(
     call: &Call,
     look: &mut impl Look,
@@ -319,13 +323,13 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// Redis' words for a number that may not be below zero.
+/// Parses a non-negative integer, with Redis' error message.
 pub fn positive(arg: &[u8]) -> Result<u64, CommandError> {
     let count = parse_i64(arg).and_then(|count| u64::try_from(count).ok());
     count.ok_or("ERR value is out of range, must be positive".into())
 }
 
-/// A number whose opposite is one as well.
+/// Parses an integer that can be negated without overflow.
 pub fn within_signs(arg: &[u8]) -> Result<i64, CommandError> {
     match int(arg)? {
         i64::MIN => Err(format!(

@@ -1,5 +1,6 @@
-//! Small collections, which Redis keeps in one piece. Clients see that by more than `OBJECT ENCODING`: such a one is scanned in one
-//! go, and its elements have an order on which programs rely.
+//! Small collections, which Redis encodes compactly (listpack or intset). Clients notice that
+//! beyond `OBJECT ENCODING`: one scan returns the whole collection, in an order on which programs
+//! rely.
 //!
 //! Integers of a set stand in their own order, members of a sorted set in that of their scores, and all others as they were put,
 //! as far as [`order`] tells. Hence the one difference from Redis: a field that is written anew goes to the end.

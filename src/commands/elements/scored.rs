@@ -37,7 +37,7 @@ impl Scored {
         }
     }
 
-    /// Where it stands: how its index row is called.
+    /// The name of the member's index row, which determines its order.
     pub fn place(&self) -> Bytes {
         place_at(place_of(self.score), &self.member)
     }

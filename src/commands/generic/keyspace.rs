@@ -1,4 +1,4 @@
-//! What concerns many partitions, databases or nodes: these commands only say what they ask for.
+//! Commands that span partitions, databases or nodes. Their functions only parse the request.
 
 use bytes::Bytes;
 
@@ -137,7 +137,8 @@ pub(super) fn flushall(call: &Call, _: &Session) -> Asked {
     Ok(ClusterCall::Flush(None))
 }
 
-/// Keys go at once and their rows in the background, whichever of the two is asked for.
+/// Checks the `SYNC` or `ASYNC` option. With either, keys vanish at once and their rows are deleted
+/// in the background.
 fn check_flush(call: &Call) -> Result<(), CommandError> {
     let mut rest = call.cursor(1);
     if !rest.take("ASYNC") {

@@ -1,7 +1,8 @@
 //! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or by what other keys say of them.
 //!
-//! Without patterns all is done over the key's rows. Patterns name other keys, which may lie anywhere: then the coordinator
-//! fetches what they name (`replication/multi_key/sort.rs`) and asks the same functions what that makes.
+//! Without patterns, the command runs over the key's rows. Patterns name other keys, which may lie
+//! in any partition: the coordinator then fetches their values (`replication/multi_key/sort.rs`)
+//! and passes them to the functions here.
 
 use std::cmp::Ordering;
 
@@ -17,7 +18,7 @@ use crate::commands::zset::RankWindow;
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
 
-/// What is asked for.
+/// The parsed options of `SORT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sort {
     by: By,
@@ -40,7 +41,7 @@ enum By {
     Nothing,
 }
 
-/// Names something for each element.
+/// A `BY` or `GET` pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pattern {
     /// The element itself: `#`.
@@ -54,7 +55,7 @@ pub enum Pattern {
         /// The field of a hash; none for a string.
         field: Option<Bytes>,
     },
-    /// Nothing: it has no place for the element.
+    /// A pattern without `*`, which names no key.
     Nothing,
 }
 
@@ -224,7 +225,8 @@ impl Sort {
         Ok(weighed.into_iter().map(|(_, element)| element).collect())
     }
 
-    /// What of a text is compared. Redis has C compare what is only shown, which sees nothing behind a NUL.
+    /// The part of a text that is compared. Without `STORE`, Redis compares C strings, which end at
+    /// the first NUL.
     fn compared(&self, text: &Bytes) -> Bytes {
         let end = text
             .iter()
@@ -234,7 +236,7 @@ impl Sort {
     }
 }
 
-/// A number as C reads it: behind spaces, up to a NUL, and nothing is 0.
+/// Parses a number as C does: leading spaces are skipped, a NUL ends it, and an empty text is 0.
 fn number(text: &[u8]) -> Option<f64> {
     let text = text
         .split(|byte| *byte == 0)

@@ -11,7 +11,7 @@ pub const STEPS: u32 = 26;
 /// Longitudes, from and to, in degrees.
 const LONGITUDES: (f64, f64) = (-180.0, 180.0);
 
-/// Latitudes that have a place, in degrees: those of the web's maps, which have no poles.
+/// The valid latitudes in degrees: those of Web Mercator, which excludes the poles.
 const LATITUDES: (f64, f64) = (-85.051_128_78, 85.051_128_78);
 
 /// Mean radius of the earth, in metres.
@@ -33,7 +33,7 @@ pub struct Point {
 }
 
 impl Point {
-    /// The point, if it has a place.
+    /// Creates a point; `None` if a coordinate is out of range.
     pub fn new(longitude: f64, latitude: f64) -> Option<Point> {
         let within = |value: f64, (from, to): (f64, f64)| (from..=to).contains(&value);
         (within(longitude, LONGITUDES) && within(latitude, LATITUDES)).then_some(Point {
@@ -42,7 +42,7 @@ impl Point {
         })
     }
 
-    /// The middle of what a score names.
+    /// The centre of the tile that a score encodes.
     pub fn of_score(score: f64) -> Point {
         let area = Tile {
             bits: bits_of(score),
@@ -62,7 +62,8 @@ impl Point {
         Tile::at(self, STEPS).scores().0
     }
 
-    /// Its geohash as the world writes it: eleven characters, of which the last says nothing. There latitudes go to the poles.
+    /// The standard geohash, whose latitudes reach the poles: eleven characters, the last of them
+    /// padding.
     pub fn text(self) -> String {
         const ALPHABET: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
         let bits = interleaved(self, (-90.0, 90.0), STEPS);
@@ -95,7 +96,7 @@ pub struct Tile {
     steps: u32,
 }
 
-/// From where to where something goes, in degrees.
+/// A bounding box in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Area {
     /// West and east.
@@ -141,7 +142,7 @@ impl Tile {
         }
     }
 
-    /// From which score to before which one its points lie.
+    /// The half-open range of the scores in this tile.
     pub fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS - self.steps);
         (
@@ -290,7 +291,7 @@ impl SearchShape {
         steps.clamp(1, STEPS as i32) as u32
     }
 
-    /// What the shape lies in.
+    /// The bounding box of the shape.
     fn bounds(self, middle: Point) -> Area {
         let (width, height) = match self {
             SearchShape::Circle(radius) => (radius, radius),

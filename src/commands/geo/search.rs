@@ -46,7 +46,7 @@ enum Order {
 #[derive(Default)]
 struct Asked {
     middle: Option<Point>,
-    /// It is a member, which is nowhere as long as the key is absent.
+    /// Whether the centre is a member. It has no position if the key is absent.
     around_member: bool,
     shape: Option<SearchShape>,
     /// Metres to a unit.

@@ -1,6 +1,7 @@
 //! Field TTL.
 //!
-//! Fields that end by themselves: the HEXPIRE family of Redis 7.4, and HGETEX, HSETEX and HGETDEL of Redis 8.
+//! Hash fields that expire: the `HEXPIRE` family of Redis 7.4, and `HGETEX`, `HSETEX` and `HGETDEL`
+//! of Redis 8.
 
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -219,7 +220,8 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     })
 }
 
-/// Ends a field then, at once if that has passed; says whether it is gone.
+/// Sets a field's deadline, or deletes the field if that has passed. Returns whether it was
+/// deleted.
 fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<bool, Fault> {
     if end <= Deadline::At(draft.now()) {
         return draft.remove_element(key, Kind::Hash, &name_of(field));

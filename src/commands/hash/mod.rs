@@ -1,6 +1,6 @@
-//! The hash family: a row for each field. A field is what a key of strings is: concurrent values are siblings of which one
-//! answers, increments all count, and what was written stays, whatever else removes at the same time without having seen
-//! it.
+//! The hash family: a row for each field. A field behaves like a string key: concurrent values are
+//! siblings of which reads show one, all increments count, and a write survives a concurrent
+//! removal.
 
 mod field_ttl;
 #[cfg(test)]
@@ -251,7 +251,7 @@ fn hincrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Bulk(sum))
 }
 
-/// Redis looks at what is to be added before it looks at the key.
+/// Validates the increment, which Redis does before it reads the key.
 fn check_float(by: &[u8]) -> Result<(), CommandError> {
     let number = parse_long_double(by).ok_or(NOT_A_FLOAT)?;
     if number.is_finite() {

@@ -95,8 +95,8 @@ impl From<Invalid> for CommandError {
     }
 }
 
-/// What all siblings of a key have noted; none if it is absent. The one that a plain read answers says what kind of thing
-/// the key holds; siblings that are something else say nothing.
+/// The merged registers of a key's siblings; `None` if the key is absent. The sibling that `GET`
+/// shows decides the key's type; other siblings that are no HyperLogLog are ignored.
 fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
     let Some(visible) = Visible::of(cell.versions(), now) else {
         return Ok(None);

@@ -119,7 +119,7 @@ const ALL_BUT_TIMEOUT: Keys = Keys::Range {
     step: 1,
 };
 
-/// For any of the keys, with the timeout behind them.
+/// Blocks on all keys; the timeout is the last argument.
 const FOR_ANY: &Waits = &Waits {
     timeout: last_as_seconds,
     keys: |call| (1..call.args.len() - 1).collect(),
@@ -127,7 +127,7 @@ const FOR_ANY: &Waits = &Waits {
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
 };
 
-/// Not at all: LMPOP takes from the first of its keys that has something, as those that wait do.
+/// Never blocks. Declared so that `LMPOP` tries its keys in order, as the blocking commands do.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Counted::parse(call, 1).map(|_| None),
     keys: |call| counted_keys(call.args),
@@ -142,7 +142,7 @@ pub(super) const NEVER: &Waits = &Waits {
     },
 };
 
-/// For the first key, with the timeout behind all others.
+/// Blocks on the source key; the timeout is the last argument.
 const FOR_SOURCE: &Waits = &Waits {
     timeout: |call| {
         ends_moved(call)?;

@@ -1,5 +1,6 @@
-//! The list family: a row for each element, named by its position. What two sides push at the same time stays, in one order
-//! everywhere; what both pop both deliver.
+//! The list family: a row for each element, named by its position. Concurrent pushes all survive,
+//! in the same order on every replica. An element that two sides pop concurrently is delivered by
+//! both.
 //!
 //! Lists of one partition are changed together. A move between two partitions is a push, then a removal.
 

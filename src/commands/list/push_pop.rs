@@ -25,7 +25,7 @@ pub enum End {
     Right,
 }
 
-/// A position that a row's name gives; there is no other name.
+/// Decodes a position from a row's name. Any other name is a fault.
 pub(super) fn position_of(name: &[u8]) -> Result<Position, Fault> {
     Position::decode(name)
         .ok_or_else(|| Fault::Store("an element of a list has no position".into()))
@@ -73,7 +73,8 @@ pub(super) fn pop(
     Ok(popped)
 }
 
-/// Removes elements of what was opened: all there are of many as a whole, which takes one row.
+/// Removes elements of an opened list. A long list that loses all of them is cleared as a whole,
+/// which writes one row.
 pub(super) fn remove(
     draft: &mut Draft,
     key: &[u8],
@@ -234,7 +235,7 @@ impl<'a> Counted<'a> {
         })
     }
 
-    /// Does it.
+    /// Pops from the first key that has elements.
     pub(super) fn pop(self, draft: &mut Draft) -> Answer {
         let popped = pop_first(draft, self.keys, self.end, self.count)?;
         Ok(popped.map_or(Reply::NilArray, |(key, elements)| {

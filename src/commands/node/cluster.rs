@@ -258,7 +258,8 @@ fn help(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     help::help(call, session, host)
 }
 
-/// What changes a Redis Cluster by hand has its own way here, or none.
+/// Refuses a command that manages a Redis Cluster, and names this store's equivalent if there is
+/// one.
 fn manage(call: &Call, session: &Session, _: &dyn Host) -> Answer {
     in_cluster_mode(session)?;
     Err(format!(
@@ -325,7 +326,7 @@ fn replicas(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     is_known(call, session, host).map(|()| Reply::Array(Vec::new()))
 }
 
-/// What is believed of a node is each node's own: nobody reports.
+/// There are no failure reports: each node judges its peers by itself.
 fn failure_reports(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     is_known(call, session, host).map(|()| Reply::Int(0))
 }

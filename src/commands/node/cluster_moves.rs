@@ -10,7 +10,8 @@ use crate::commands::core::facts::ClusterFacts;
 use crate::commands::core::session::Session;
 use crate::resp::Reply;
 
-/// The notice of this number about what has become of `before`; none if all who answered then still answer for something.
+/// The numbered notice of how slots have moved since `before`; `None` if every node that served
+/// slots then still serves some.
 pub fn notice(
     before: &ClusterFacts,
     now: &ClusterFacts,

@@ -219,7 +219,7 @@ fn greeting(session: &Session) -> Reply {
     ])
 }
 
-/// Among messages, in RESP2, the answer is shaped as one.
+/// A subscribed RESP2 client gets the reply in the shape of a message.
 fn ping(call: &Call, session: &Session, _: &dyn Host) -> Answer {
     match call.args {
         [_] | [_, _] if session.only_listens() => Ok(Reply::Array(vec![

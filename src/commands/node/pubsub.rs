@@ -236,7 +236,7 @@ fn unsubscribe_shards(call: &Call, session: &mut Session, host: &dyn Host) -> An
     unsubscribe(call, session, host, Subscription::Shard)
 }
 
-/// One confirmation for each name. What was heard before comes before them, as it would have on its own.
+/// Subscribes, with one confirmation for each name. Messages that are already queued come first.
 fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
     let mut replies = host.messages(session.id);
     for name in &call.args[1..] {
@@ -288,7 +288,7 @@ fn confirmation(word: &'static str, name: Reply, session: &Session, kind: Subscr
     ])
 }
 
-/// Ends all subscriptions of a connection; what it heard until then.
+/// Ends all subscriptions of a connection, and returns its queued messages.
 pub(super) fn leave(session: &mut Session, host: &dyn Host) -> Vec<Reply> {
     if !session.subscribed.any() {
         return Vec::new();

@@ -235,7 +235,7 @@ fn background_rewrite(_: &Call, _: &Session, _: &dyn Host) -> Answer {
     ))
 }
 
-/// Redis says nothing when it obeys: a client that gets an answer takes the shutdown for failed.
+/// As in Redis, success has no reply: clients take any reply for a failure.
 fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let options = &call.args[1..];
     let asked = |word: &str| {
@@ -265,7 +265,8 @@ fn shutdown(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-/// Options of SHUTDOWN. What is acknowledged is on disk as configured, so saving or not, forced or not is one.
+/// Options of `SHUTDOWN`. Acknowledged writes are already stored as configured, so `SAVE`, `NOSAVE`
+/// and `FORCE` make no difference.
 const SHUTDOWN: [&str; 5] = ["SAVE", "NOSAVE", "NOW", "FORCE", "ABORT"];
 
 fn module(_: &Call, _: &Session, _: &dyn Host) -> Answer {

@@ -3,8 +3,8 @@
 //! A script over a draft: all its keys lie in one region, which is held while it runs. So it sees its own writes, nobody
 //! sees half of it, and what it did is one delta. An error in the middle leaves what was written before, as in Redis.
 //!
-//! Keys that it has not named are as good as those that it has, as long as they lie there. Any
-//! other key ends it without effect, and the server runs it again as a multi-partition script.
+//! A script may use undeclared keys of the same region. A key of another region aborts it without
+//! effect, and the server runs it again as a multi-partition script.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub struct Around<'a> {
     pub caller: Option<Caller<'a>>,
     /// Decides when the script must stop.
     pub overseer: Arc<dyn Overseer>,
-    /// Told of each command that was done, while what that changed can be told apart.
+    /// Called after each command, while the draft can still tell that command's changes apart.
     pub note: &'a mut dyn FnMut(&Call, &Draft),
     /// Told of each message that it publishes; answers how many hear it.
     pub publish: &'a mut dyn FnMut(News) -> usize,
@@ -43,7 +43,8 @@ enum End {
     Fault(Fault),
 }
 
-/// What a script is refused with that wants more than its region. Begins as no error of a script can be seen to.
+/// The internal error for a script that needs another region. Its first byte sets it apart from the
+/// script's own errors.
 pub const ELSEWHERE: &str = "\u{1}ELSEWHERE";
 
 /// What is run.

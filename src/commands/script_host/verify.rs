@@ -97,8 +97,8 @@ fn waits(spec: &Spec, args: &[Bytes]) -> bool {
     false
 }
 
-/// What commands answer in a script that wait for others to have a write: it does not wait, and nobody has what it wrote
-/// before it has ended.
+/// The reply of `WAIT` or `WAITAOF` in a script. They do not block there, and no replica has the
+/// script's writes before it ends.
 pub fn unwaited(spec: &Spec) -> Option<Reply> {
     match spec.in_script {
         InScript::DoesNotWait(reply) => Some(reply()),

@@ -1,5 +1,5 @@
-//! The set family: a row for each member. What concurrent commands add stays, whatever else removes at the same time: a
-//! removal takes only what it had seen.
+//! The set family: a row for each member. An addition survives a concurrent removal, which removes
+//! only the versions that it has seen.
 //!
 //! Several sets of one partition are read as they are at one moment. Of several partitions each is read at a moment of its
 //! own, then written at one coordinator.

@@ -19,7 +19,8 @@ use crate::rdb::{Item, StreamId};
 pub struct StreamEncoder {
     writer: StreamWriter,
     state: StreamState,
-    /// Where two sides parted that both wrote the stream. Groups go on from there, so that they miss no entry.
+    /// The id at which concurrent writers of the stream diverged. Groups resume there, so that they
+    /// miss no entry.
     parted: Option<Id>,
 }
 

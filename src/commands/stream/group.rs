@@ -1,8 +1,9 @@
 //! What a consumer group is made of, and how its rows are named: the group, its consumers, and a row for each entry that was
 //! delivered and not acknowledged.
 //!
-//! Two sides that delivered at the same time leave two versions of a group. What either had passed is what it had seen until
-//! then; so the group goes on from where the first of them was, and passes over what the others delivered of their own.
+//! Concurrent deliveries leave two versions of a group, and each side has delivered only the
+//! entries that it knew. So the merged group resumes at the earlier position, and skips the entries
+//! that each side both added and delivered.
 
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
@@ -94,7 +95,7 @@ fn rows_of(first: u8, group: &[u8]) -> Vec<u8> {
     name
 }
 
-/// How many entries may have been delivered before it is looked again from where on any are pending.
+/// After this many deliveries, a group's `pending_from` is recomputed.
 const LOOKED_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 
 /// A consumer group.
@@ -106,11 +107,12 @@ pub struct ConsumerGroup {
     pub last: Id,
     /// How many entries had been added until that one; none if it is not known.
     pub read: Option<i64>,
-    /// Behind `last`, what was delivered all the same: of each of these writers all until an id.
+    /// Entries after `last` that were delivered already: for each writer, all of its entries up to
+    /// an id.
     pub passed: SmallVec<[(ActorId, Id); 0]>,
-    /// Nothing before it is pending: so nobody has to look through what was acknowledged.
+    /// No entry before this id is pending, so scans can skip the acknowledged ones.
     pub pending_from: Id,
-    /// How many were delivered since that was found out.
+    /// Deliveries since `pending_from` was computed.
     pub since: u64,
 }
 
@@ -199,7 +201,7 @@ impl ConsumerGroup {
         self.pending_from = id.min(self.pending_from);
     }
 
-    /// Whether it should be looked from where on entries are pending, now that so many more were delivered.
+    /// Counts deliveries, and returns whether `pending_from` is due to be recomputed.
     pub fn is_to_look(&mut self, delivered: usize) -> bool {
         self.since = self.since.saturating_add(delivered as u64);
         self.since >= LOOKED_AFTER
@@ -253,7 +255,7 @@ pub struct Consumer {
 }
 
 impl Consumer {
-    /// What several versions come to.
+    /// Merges two concurrent versions.
     pub fn join(self, other: Consumer) -> Consumer {
         Consumer {
             seen: self.seen.max(other.seen),

@@ -59,7 +59,7 @@ pub(super) fn groups(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Array(shown))
 }
 
-/// How many entries a group was given, and how many it has before it.
+/// The `entries-read` and `lag` of a group.
 fn progress(stream: &Opened, group: &ConsumerGroup) -> [Reply; 2] {
     [group.read, group.lag(&stream.log, stream.len)]
         .map(|count| count.map_or(Reply::Nil, Reply::Int))

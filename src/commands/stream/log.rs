@@ -1,7 +1,8 @@
-//! What a stream knows of itself: its last id, how many entries were added. One row beside the entries, written with each.
+//! A stream's metadata, called its log: the last id, and how many entries were added. It is one
+//! row, rewritten with each entry.
 //!
-//! So two sides that did not see each other leave two versions of it, and these say behind which id either may have
-//! entries that the other did not know. From there groups look again.
+//! Concurrent writers therefore leave two versions of the row. These show the id after which either
+//! side may have entries that the other did not know. Groups read again from that id.
 //!
 //! The next write moves the groups back to that id, and notes how far each side had delivered, so a group misses
 //! nothing and repeats little. The row also names the first entry, so that reads do not start among trimmed rows.
@@ -12,7 +13,8 @@ use super::id::Id;
 use crate::base::codec::{Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
 
-/// How many writers are remembered. Sides that have changed theirs more often have nothing in common.
+/// How many writers are remembered. Sides whose writer changed more often count as having no common
+/// history.
 const WRITERS: usize = 4;
 
 /// A stream's log.
@@ -42,7 +44,8 @@ pub struct Writer {
 }
 
 impl Log {
-    /// What several versions come to, and behind which id one side may have entries that another did not know of.
+    /// Merges concurrent versions. Also returns the id after which one side may have entries that
+    /// another did not know.
     pub fn join(sides: &[Log]) -> (Log, Option<Id>) {
         let (first, others) = match sides {
             [] => return (Log::default(), None),

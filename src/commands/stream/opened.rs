@@ -23,7 +23,7 @@ use crate::resp::Reply;
 pub struct Opened<'k> {
     key: &'k [u8],
     held: HeldKind,
-    /// What it knows of itself.
+    /// The stream's metadata.
     pub log: Log,
     /// How many entries it has.
     pub len: u64,
@@ -63,8 +63,8 @@ impl<'k> Opened<'k> {
         Ok(Some(stream))
     }
 
-    /// Opens a stream to be changed. Where two sides have written it and did not know of each other, its groups are told to
-    /// look again from where those parted.
+    /// Opens a stream for writing. If it was written concurrently, moves its groups back to the id
+    /// at which the writers diverged.
     pub fn change(draft: &mut Draft, key: &'k [u8]) -> Result<Option<Self>, Fault> {
         let Some(held) = draft.open(key, Kind::Stream)? else {
             return Ok(None);
@@ -666,13 +666,14 @@ pub(super) fn sides_of<T>(
     sides.collect()
 }
 
-/// Of several who were given an entry, one has it: the last.
+/// Decodes a pending entry. If it was delivered to several consumers concurrently, the latest
+/// delivery wins.
 pub(super) fn pending_of(row: &Element, now: u64) -> Result<PendingEntry, Fault> {
     PendingEntry::read(&mut Reader::new(row.text(now)))
         .map_err(|error| Fault::Store(format!("a pending entry: {error}")))
 }
 
-/// The first name behind all those that begin so.
+/// The first name after all names with the prefix `begin`.
 fn behind(begin: &[u8]) -> Vec<u8> {
     let mut end = begin.to_vec();
     while let Some(last) = end.pop() {

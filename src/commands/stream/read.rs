@@ -346,8 +346,8 @@ impl Reader<'_, '_> {
         Ok(found)
     }
 
-    /// Whether a consumer that got nothing is seen. One that waits looks now and then without having asked again: if that
-    /// changed anything, all who wait would look again.
+    /// Whether to record the attempt of a consumer that got no entries. Blocked consumers retry
+    /// periodically; if each retry wrote the row, it would wake all the others.
     fn is_to_be_noted(&self, draft: &mut Draft) -> Result<bool, Fault> {
         const LATELY_MS: u64 = 1_000;
         let known = self.stream.consumer(draft, &self.group, self.consumer)?;

@@ -158,8 +158,8 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::Range { first: 1, last: 2, step: 1 }),
 ];
 
-/// A string that a client sent, to be kept: its own memory, so that it does not hold on to the whole request's. A long
-/// one nearly is the whole request.
+/// Copies an argument that will be stored, so that it does not keep the request buffer alive. A
+/// long argument fills most of that buffer and is not copied.
 pub(super) fn kept(arg: &Bytes) -> Bytes {
     const LONG: usize = 64 * 1024;
     if arg.len() < LONG {

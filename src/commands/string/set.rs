@@ -85,8 +85,8 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Bulk(text))
 }
 
-/// Writes `value` with its own end. One that lies in the past leaves nothing: a deadline hides no write that came after
-/// it.
+/// Writes `value` with a deadline. A deadline in the past deletes the key instead, because a
+/// deadline hides no later write.
 fn set_until(
     draft: &mut Draft,
     key: &[u8],

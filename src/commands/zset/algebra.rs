@@ -260,7 +260,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// Nothing for what is no number: infinity times nothing.
+/// Maps NaN, such as infinity times zero, to 0.
 fn number(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }

@@ -74,7 +74,7 @@ pub(super) const BZMPOP: Spec = write(
 .events(Events::Computed(super::mpop_events))
 .steps(Steps::FirstOf);
 
-/// Not at all: ZMPOP takes from the first of its keys that is there, as those that wait do.
+/// Never blocks. Declared so that `ZMPOP` tries its keys in order, as the blocking commands do.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Popping::parse(call, 1).map(|_| None),
     keys: |call| call.spec.keys.positions(call.args),
@@ -89,7 +89,7 @@ const ALL_BUT_TIMEOUT: Keys = Keys::Range {
     step: 1,
 };
 
-/// For any of the keys, with the timeout behind them.
+/// Blocks on all keys; the timeout is the last argument.
 const FOR_ANY: &Waits = &Waits {
     timeout: |call| last_as_seconds(call).map(Some),
     keys: |call| (1..call.args.len() - 1).collect(),

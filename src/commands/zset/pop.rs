@@ -117,7 +117,7 @@ impl<'a> Popping<'a> {
     }
 }
 
-/// What Redis calls what ZMPOP and BZMPOP do to a key.
+/// The name of the keyspace event of `ZMPOP` or `BZMPOP`.
 pub fn popped(call: &Call) -> &'static str {
     let end = call
         .spec

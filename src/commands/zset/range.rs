@@ -177,8 +177,8 @@ impl Range {
         }
     }
 
-    /// From which place to before which one the range goes; none if members are asked for that have different scores, so
-    /// that they do not stand in their own order.
+    /// The half-open range of index rows; `None` for a lexical range over members with different
+    /// scores, which are not in lexical order.
     fn places(
         &self,
         look: &mut impl Look,
@@ -201,9 +201,9 @@ impl Range {
         Ok(at.map(|at| (low.place(at, false), high.place(at, true))))
     }
 
-    /// Members between others that do not stand in their own order. What Redis makes of it has no meaning; this is what it
-    /// answers of a small sorted set: it looks for the first that the range could begin with, and goes on to the first that
-    /// it does not have.
+    /// A lexical range over members with different scores. Redis leaves the result unspecified.
+    /// This copies what it does for a small sorted set: start at the first member that meets the
+    /// starting bound, and stop at the first outside the range.
     fn listed(
         &self,
         look: &mut impl Look,
@@ -243,7 +243,7 @@ fn left_of((offset, count): (i64, i64)) -> (u64, u64) {
     )
 }
 
-/// From which rank how many, of so many members; none if it is none.
+/// The first rank and the length of a range among `count` members; `None` if it is empty.
 fn ranks(first: i64, last: i64, count: u64) -> Option<(u64, u64)> {
     let count = i64::try_from(count).unwrap_or(i64::MAX);
     let from_start = |rank: i64| {
@@ -274,8 +274,8 @@ pub struct Asked {
 }
 
 impl Asked {
-    /// What stands behind the key at `at`. Older commands have a `by` and a direction of their own, and take no words for
-    /// them; what is stored has its scores anyway.
+    /// Parses the range and options after the key at `at`. Older commands fix `by` and the
+    /// direction, and take no options for them. Storing commands always keep the scores.
     fn parse(
         call: &Call,
         at: usize,

@@ -1,9 +1,10 @@
 //! What goes over a connection's socket. Replies leave when their batch is done; what the client does not take at once is kept,
 //! and sent while more of its requests are read: many clients send a whole pipeline before they read the first reply.
 //!
-//! Requests are run on while their replies fit into [`MOST_UNREAD`], or into `client-output-buffer-limit` where that is set. Those
-//! behind them are read as well, and wait: so however large the replies are, neither side waits for the other, and a node
-//! keeps no more for a client than it has asked for.
+//! Requests keep running while their unread replies fit into [`MOST_UNREAD`], or into
+//! `client-output-buffer-limit` if that is set. Later requests are still read, but wait. So client
+//! and node never deadlock, however large the replies, and beyond that limit the node buffers only
+//! requests.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const UNLIMITED_BYTES: usize = 16 * 1024;
 /// How often a client is looked at that reads too slowly.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What stands between a connection and its socket.
+/// The I/O state of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     /// Replies that the client has not taken yet.
@@ -246,7 +247,7 @@ impl Connection {
         Ok(())
     }
 
-    /// What its class may leave unread.
+    /// The output buffer limit of the client's class.
     fn limit(&self) -> OutputLimit {
         let config = self.server.settings.config();
         if self.session.hears() {

@@ -27,7 +27,7 @@ impl Connection {
         }
     }
 
-    /// Waits for requests, and writes what is heard meanwhile. Such a connection is never idle.
+    /// Waits for requests, and writes pushed messages meanwhile. The idle timeout does not apply.
     pub(super) async fn read_or_hear(&mut self, stream: &mut Stream) -> Result<(), End> {
         let Some(inbox) = self.server.pubsub.inbox(self.session.id) else {
             return self.read(stream).await;

@@ -28,10 +28,11 @@ use crate::ring::Slot;
 const AGAIN: Duration = Duration::from_millis(100);
 /// How often a connection is told of the same slots: for almost a minute.
 const ENOUGH: u32 = 10;
-/// How long slots stay where they are before it is told of them, if it was told of others a moment ago.
+/// How long the slot map must be stable before a client that was just redirected is redirected
+/// again.
 const CALM: Duration = Duration::from_millis(100);
-/// How long it waits for that. While partitions change hands one after the other, a command would otherwise be sent from node to
-/// node until its client gives up.
+/// The longest wait for a stable slot map. Without the wait, a series of partition moves would
+/// redirect a command until its client gives up.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a client has to heed a notice, in milliseconds: by then what waited for a dead node has gone elsewhere.
 const HEEDED_MS: u64 = 500;
@@ -64,7 +65,7 @@ impl SlotRefresh {
         }
     }
 
-    /// Notes that it is told of them now, and says whether that is enough.
+    /// Records a redirect for this slot map, and returns whether the limit of redirects is reached.
     fn note(&mut self, hash: u64, now: Instant) -> bool {
         let before = self
             .told

@@ -46,7 +46,7 @@ pub(super) struct Queued {
     args: Arguments,
     /// The database that it will run in.
     db: Db,
-    /// Of a script: what runs it among others that read and write, if that can be.
+    /// For a script: the command that runs it in the transaction's draft, if that is possible.
     held: Option<Arguments>,
     /// The user has lost the right to it since it was queued: it is refused in its turn, and the others run.
     denied: bool,
@@ -248,7 +248,8 @@ impl Connection {
         self.take_answer(finished, ticket, running, began);
     }
 
-    /// Has scripts run as one with what reads and writes, where they name their keys. Says whether there are such.
+    /// Prepares queued scripts that declare their keys to run in the transaction's draft. Returns
+    /// whether there are any.
     async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) -> bool {
         let mut any = false;
         for queued in queue
@@ -388,8 +389,8 @@ impl Connection {
         ))
     }
 
-    /// Everything in order, each for itself; what waits for others waits side by side, unless it touches a key that one
-    /// before it touches, as in a pipeline.
+    /// Runs the queued commands separately and in order. As in a pipeline, they wait for other
+    /// nodes concurrently unless they share a key.
     async fn exec_in_order(
         &mut self,
         node: &Arc<Node>,
@@ -493,7 +494,7 @@ async fn changed(node: &Node, quorum: Quorum, watched: &[WatchedKey]) -> Option<
     }
 }
 
-/// What something came to that was started; with it the commit that it waits for.
+/// Awaits a started command. Returns its result, and the commit that its reply must wait for.
 pub(super) async fn finished(started: Started) -> (Finished, Option<Ticket>) {
     match started {
         Started::Done(finished) => (finished, None),

@@ -1,5 +1,5 @@
-//! A connection whose command has found nothing and waits. What was answered before is written, what comes meanwhile is
-//! read and kept for later: so a client that leaves is noticed, and what stands behind the command in a pipeline waits.
+//! A connection in a blocking command. Earlier replies are written, and further input is read and
+//! buffered: so a disconnect is noticed, and the rest of a pipeline waits.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -130,7 +130,7 @@ impl Connection {
 }
 
 async fn timeout_elapsed(timeout: BlockTimeout) {
-    /// Nobody lives to see its end, and a timer can hold it.
+    /// A timeout that is endless in practice, and still fits a timer.
     const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
     match timeout {
         BlockTimeout::Endless => std::future::pending().await,

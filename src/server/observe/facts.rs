@@ -19,7 +19,7 @@ use crate::replica::HintStats;
 use crate::server::Server;
 use crate::storage::StoreUsage;
 
-/// Everything.
+/// Collects all facts of this node.
 pub fn of(server: &Server) -> Facts {
     let process = Process::read();
     let usage = server.node().replica().store().usage();
@@ -547,7 +547,7 @@ pub struct Census {
     pub owned: u64,
     /// Those that it coordinates.
     pub coordinated: u64,
-    /// Of these, those that it may not coordinate on its own word yet.
+    /// Coordinated partitions for which this node is not authoritative yet.
     pub catching_up: u64,
     /// Partitions owned of which another owner is away or does not count.
     pub short: u64,

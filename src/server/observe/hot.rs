@@ -24,7 +24,7 @@ const HALF_LIFE: Duration = Duration::from_secs(10);
 /// Bytes of a key that are shown.
 const MAX_BYTES: usize = 64;
 
-/// See the module.
+/// An estimate of the most used keys.
 #[derive(Debug, Default)]
 pub struct HotKeys {
     commands: Lanes<AtomicU64>,

@@ -241,7 +241,7 @@ impl Server {
         page.gauge(&m::FOREGROUND_LIMIT, &[], seconds(slice.limit));
     }
 
-    /// How this node is, to itself.
+    /// Adds the metrics of this node's own state.
     fn standing(&self, page: &mut MetricsPage) {
         let node = self.node();
         page.whole(&m::COUNTED, &[], node.health().votes.into());

@@ -1,7 +1,8 @@
 //! MONITOR: commands as they come, shown to the clients that monitor this node.
 //!
-//! A line leaves just before its command is run, EXEC's behind those that it runs; one of a script leaves where the script runs. What administrators do is not shown, as
-//! in Redis, and no secrets are. Nobody watching costs a command one load.
+//! A line is sent just before its command runs; the line of `EXEC` follows those of its commands,
+//! and a script's lines come from the node that runs it. As in Redis, administrative commands and
+//! secrets are hidden. Without monitors, the cost is one atomic load per command.
 
 use std::fmt::Write;
 

@@ -16,7 +16,7 @@ use crate::server::Server;
 
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What the last looks gave.
+/// The latest samples.
 #[derive(Debug)]
 pub struct Samples {
     /// Commands a second.
@@ -34,7 +34,7 @@ pub struct Samples {
     /// Databases of the whole cluster that have keys.
     pub keyspace: BTreeMap<Db, Tally>,
     last: Sums,
-    /// The database that is asked for although nothing is known of it, each in turn.
+    /// The next database to probe although it has no known keys. Rotates through all databases.
     turn: u8,
 }
 
@@ -146,7 +146,8 @@ impl Server {
         }
     }
 
-    /// Databases with keys: this node's own word while it is alone, else what all said when they were last asked.
+    /// The databases that have keys: local counts on a single node, otherwise the latest sample of
+    /// the cluster.
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
         let alone = self.node().coordinator.view.load().is_alone();
         let tallies = if alone {
@@ -194,8 +195,8 @@ impl Server {
         tallies
     }
 
-    /// How long the keys of each database that end have left, in the mean. Those of this node stand for all: which keys it has
-    /// is chance.
+    /// The mean TTL of each database's expiring keys. This node's keys serve as a random sample of
+    /// the cluster's.
     fn mean_ttls_ms(&self) -> BTreeMap<Db, u64> {
         let (replica, now) = (self.node().replica().clone(), u128::from(self.now_ms()));
         let mut sums: BTreeMap<Db, (u128, u128)> = BTreeMap::new();

@@ -21,10 +21,10 @@ use crate::resp::Arguments;
 const MAX_ARGUMENTS: usize = 32;
 /// Redis keeps so many bytes of an argument.
 const MAX_BYTES: usize = 128;
-/// Stands for what nobody may read.
+/// Replaces a secret argument.
 pub(super) const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
 
-/// See the module.
+/// The latest slow commands, and the settings that select them.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     /// In microseconds; `u64::MAX`: nothing is slow.
@@ -85,12 +85,12 @@ impl SlowLog {
         })
     }
 
-    /// Whether what becomes of commands is to be kept with them.
+    /// Whether slow commands are kept with their traces.
     pub fn follows(&self) -> bool {
         self.traces.load(Ordering::Relaxed)
     }
 
-    /// Keeps a command that has run, if it was slow, with what became of it if that is known.
+    /// Logs a finished command if it was slow, with its trace if it has one.
     pub fn note(
         &self,
         held: HeldArguments,

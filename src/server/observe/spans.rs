@@ -1,5 +1,5 @@
-//! Traces for an OpenTelemetry collector: of one command in many, what became of it, a span for each node that took part
-//! (OTLP over HTTP, as JSON).
+//! Sends traces of sampled commands to an OpenTelemetry collector (OTLP over HTTP, as JSON), with a
+//! span for each node that took part.
 //!
 //! The steps are those that `DYNAMO.TRACE` shows, so that a command is followed in one way only, and where nobody follows it
 //! this costs nothing. The protocol's own crates would bring an HTTP client, a gRPC server and protobuf for one document.
@@ -23,10 +23,10 @@ use crate::commands::node::info::OWN_VERSION;
 use crate::config::Config;
 use crate::server::Server;
 
-/// Between two letters to the collector, and how long one may take.
+/// The interval between exports to the collector, and the timeout of each.
 const EVERY: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Commands that wait for the next letter; more are left out.
+/// Most traces that wait for the next export; further ones are dropped.
 const MOST: usize = 1_000;
 /// Of an answer nothing but its first line is looked at.
 const ANSWER_BYTES: u64 = 1_024;
@@ -54,7 +54,7 @@ pub struct Followed {
     pub took: Duration,
     /// Its reply was an error.
     pub failed: bool,
-    /// What became of it.
+    /// The steps of the command's trace.
     pub steps: Vec<TracedStep>,
 }
 
@@ -86,7 +86,7 @@ impl Spans {
                 .is_multiple_of(one_in)
     }
 
-    /// Takes a command for the next letter.
+    /// Queues a traced command for the next export.
     pub fn take(&self, followed: Followed) {
         let mut waiting = self.waiting.lock();
         if waiting.len() < MOST {
@@ -96,7 +96,7 @@ impl Spans {
 }
 
 impl Server {
-    /// Sends what was followed, for as long as the process lives. That a collector does not answer is said once.
+    /// Exports traces for as long as the process runs. An unreachable collector is logged once.
     pub async fn export_spans(self: Arc<Self>, collector: String) {
         let mut well = true;
         loop {
@@ -146,7 +146,7 @@ async fn post(collector: &str, body: &str) -> io::Result<()> {
     }
 }
 
-/// What is sent: spans by the node that they describe.
+/// The body of an export: spans, grouped by node.
 fn letter(all: &[Followed], here: &str) -> Value {
     let mut by_node: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for (at, followed) in all.iter().enumerate() {
@@ -210,7 +210,8 @@ fn said(key: &str, value: &str) -> Value {
     json!({"key": key, "value": {"stringValue": value}})
 }
 
-/// A random id in hex; without chance one of the time and the place in the letter.
+/// A random id in hex. If randomness is unavailable, it is derived from the time and the position
+/// in the export.
 fn id<const BYTES: usize>(now: Duration, at: usize) -> String {
     let mut bytes = [0; BYTES];
     if getrandom::fill(&mut bytes).is_err() {

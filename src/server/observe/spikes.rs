@@ -17,7 +17,7 @@ use crate::commands::core::spec::Flags;
 /// Samples that are kept of an event.
 const KEPT: usize = 160;
 
-/// See the module.
+/// The latency spikes of each event.
 #[derive(Debug, Default)]
 pub struct Spikes {
     /// In milliseconds; 0: nothing is noted.
@@ -38,7 +38,7 @@ impl Spikes {
         self.threshold.store(ms, Ordering::Relaxed);
     }
 
-    /// A command took so long. What waits because it was asked to tells nothing.
+    /// Records a command's duration, unless the command waits by design.
     pub fn ran(&self, spec: &Spec, took: Duration) {
         if !spec.flags.has(Flags::BLOCKING) {
             self.note(
@@ -52,7 +52,7 @@ impl Spikes {
         }
     }
 
-    /// Something took so long.
+    /// Records an event's duration if it reaches the threshold.
     pub fn note(&self, event: &'static str, took: Duration) {
         let (ms, threshold) = (
             took.as_millis() as u64,

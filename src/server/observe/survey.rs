@@ -36,7 +36,7 @@ pub struct SurveyedNode {
     pub address: String,
     /// `host:port` for clients with TLS; empty if it has no port of its own for them.
     pub tls_address: String,
-    /// What fails together with it.
+    /// The node's failure zone.
     pub zone: String,
     /// Its share of the data against those of others.
     pub weight: i64,
@@ -44,7 +44,7 @@ pub struct SurveyedNode {
     pub owned: i64,
     /// What the node that was asked first believes of it: `live`, `suspect`, `cut`, `dead`, `away`.
     pub opinion: String,
-    /// Its own word, or why there is none.
+    /// The node's own report, or why it is missing.
     pub own: Result<Own, String>,
 }
 
@@ -172,7 +172,7 @@ impl Describes for Server {
 }
 
 impl Server {
-    /// Has a node describe itself to others in this server's words, and go by this server's users.
+    /// Lets `node` use this server to describe itself to peers, and to look up users.
     pub(in crate::server) fn speak_for(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn Describes> = self.clone();
         node.set_description(Arc::downgrade(&this));

@@ -70,7 +70,7 @@ impl fmt::Display for Finding {
 
 type Check = fn(&Survey) -> Vec<Finding>;
 
-/// Every check, with what is so when it finds nothing.
+/// Every check, with the message to show when it passes.
 const CHECKS: [(Check, &str); 12] = [
     (answers, "all nodes answer"),
     (reachability, "all nodes reach each other"),
@@ -354,7 +354,7 @@ fn repairs(survey: &Survey) -> Vec<Finding> {
     late.chain(hints).collect()
 }
 
-/// Names of nodes by what they say of something.
+/// Groups node names by a value that each node reports.
 fn by_value(
     survey: &Survey,
     of: impl Fn(&SurveyedNode, &Own) -> String,
