@@ -30,7 +30,7 @@ use crate::replication::{Started, Task};
 use crate::storage::Ticket;
 use crate::storage::backup::FramePosition;
 
-/// With so many rows, some tens of milliseconds, a change is applied beside what else there is to do.
+/// A delta with this many rows takes tens of milliseconds, and is applied in a separate task.
 const MANY_ROWS: usize = 10_000;
 
 /// What will be answered.
@@ -42,7 +42,7 @@ impl Node {
         if !concerns_no_rows(&request)
             && let Err(fault) = self.replica().intake().check_sound()
         {
-            // What memory knows may not be what the store has: whatever is asked, others know better.
+            // Memory may differ from the store, so the peer should ask other replicas.
             return now(refused(fault));
         }
         if self
@@ -143,7 +143,7 @@ impl Node {
                 if !self.replica().knows(region) {
                     now(stranger(region))
                 } else if self.replica().identity().is_amnesiac() {
-                    // What it lacks would look as if it had never been.
+                    // The peer would take the rows that this node has lost for never written.
                     now(Response::NonVoting)
                 } else {
                     match self.replica().answer(region, &row, &dots) {
@@ -298,16 +298,16 @@ impl Node {
             {
                 true
             }
-            // It takes a place in a queue, which a client that gives up leaves by the next request:
-            // that must not come first.
+            // Stays in order: the request that leaves the queue must not overtake the one that
+            // enters it.
             Request::Await(_) => false,
             request => !concerns_no_rows(request) && self.coordinator.scripts.running.any_holds(),
         }
     }
 
-    /// A node that was removed may not have heard of it: what it believes of owners and layouts
-    /// counts no more. What it only passes on, as one does that is about to end, this node does by
-    /// what it knows itself: then there is no answer here.
+    /// Answers a node that was removed and may not know it, whose view of owners and layouts no
+    /// longer counts. Returns `None` for requests that it merely forwards, which this node handles
+    /// by its own view.
     fn answer_removed(&self, request: &Request) -> Option<Response> {
         match request {
             Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some())),
@@ -341,7 +341,7 @@ impl Node {
         };
         match ticket {
             Ok(Some(ticket)) => self.stored(ticket, response),
-            // They hold in memory, also while the store takes nothing.
+            // The users are in effect in memory even while the store refuses writes.
             _ => now(response),
         }
     }
@@ -420,8 +420,8 @@ impl Node {
         }
     }
 
-    /// Applies a delta, always; but one of a coordinator that was deposed, or that had not seen all there is, is not
-    /// acknowledged as that coordinator wants it.
+    /// Applies a delta whatever its term. If its coordinator was deposed or had not seen all
+    /// versions, the answer reports that instead of a plain acknowledgement.
     fn apply(
         self: &Arc<Self>,
         from: NodeId,
@@ -451,7 +451,7 @@ impl Node {
         // it.
         let known = self.replica().terms().latest(region.partition);
         if let Some(term) = term.filter(|term| *term > known) {
-            // The node that uses it has it stored; what is lost here is heard of again.
+            // The coordinator has stored its term, and will send it again if storing fails here.
             let _ = self.replica().terms().adopt(region.partition, term);
         }
         let deposed = term
@@ -570,7 +570,7 @@ impl Node {
         }
     }
 
-    /// Background work of another node, and so of this one.
+    /// Compares key ranges for a peer's sync, throttled as background work on this node too.
     fn key_ranges(
         self: &Arc<Self>,
         region: Region,
@@ -602,7 +602,7 @@ impl Node {
                     let throttle = &this.coordinator.throttle;
                     let bytes = bytes + read;
                     permit.moved(rows, bytes);
-                    // The other side waits for this, and not for ever.
+                    // The peer's request has a timeout, so the throttle's wait is bounded.
                     throttle
                         .take_rows_within(work, rows, bytes, this.options.peer_timeout)
                         .await;
@@ -686,7 +686,7 @@ impl Node {
                 Some(Ok(found)) => {
                     let (rows, bytes) = found.weight();
                     permit.moved(rows, bytes);
-                    // The other side waits for this, and not for ever.
+                    // The peer's request has a timeout, so the throttle's wait is bounded.
                     this.coordinator
                         .throttle
                         .take_rows_within(work, rows, bytes, this.options.peer_timeout)

@@ -5,8 +5,9 @@
 //! it goes the ways of everything else: owners pull what is theirs, and what belongs to others only is given back. So a backup
 //! fits a cluster of any size, and several nodes' files of the same data merge.
 //!
-//! What has been deleted in a cluster stays deleted there, whatever is taken in: its clocks know of it. So that is for another
-//! cluster than the one that the backup was made in. Where it was deleted, its keys can be written anew, by ordinary writes.
+//! A restore with history cannot bring back keys that this cluster has deleted, because its clocks
+//! cover them. It is meant for another cluster. In the original one, the keys can be restored as
+//! new writes.
 
 mod anew;
 mod frame;
@@ -284,7 +285,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Runs what blocks on the disk elsewhere, and says an error as a text.
+    /// Runs blocking disk work on another thread, and converts its error to text.
     async fn off<T: Send + 'static, E: ToString + Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,

@@ -8,9 +8,10 @@
 //! evaluates (see the write path), and a node that has just started leaves coordinating to others
 //! if it can: it catches up, which claims nothing, and takes its place then.
 //!
-//! What this node itself acknowledged and has forgotten, W − 1 others have: among N − W + 1 others there is one of them.
-//! They must count themselves. Where all others have been heard there is nothing more to be known, whether they count or
-//! not: so a cluster of which all nodes lost their power together comes back.
+//! A write that this node acknowledged and lost is on W − 1 other owners, so any N − W + 1 others
+//! include one that has it. Only voting owners count for this. Once all others were pulled from,
+//! voting or not, there is nothing more to learn: that is how a cluster recovers after all nodes
+//! lost power together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use crate::replication::quorum::to_meet_all;
 use crate::replication::repair::sync::SyncError;
 use crate::replication::repair::throttle::Work;
 
-/// How often to look when nobody rings.
+/// The polling interval when there is no notification.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long this node may go on with catching up before it tries again to become authoritative.
 const RETRY: Duration = Duration::from_secs(5);
@@ -116,8 +117,8 @@ impl CatchUp {
         }
     }
 
-    /// A peer knows more of this node than it does: it goes on as another actor that may have
-    /// forgotten anything.
+    /// Switches to a new actor, as an amnesiac, because a peer knows more of this node's past than
+    /// its disk does.
     async fn begin_anew(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and counts in no quorum until it has what others have"
@@ -194,7 +195,8 @@ impl CatchUp {
         self.become_ready();
     }
 
-    /// Until this node coordinates a partition that it is not authoritative in, beside these; or it is time to try these again.
+    /// Waits until a partition outside `tried` needs this node to become authoritative, or until it
+    /// is time to retry those.
     async fn until_there_is_more(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
@@ -295,7 +297,7 @@ impl CatchUp {
         }
     }
 
-    /// It has forgotten nothing that it acknowledged, as far as it knows, and nobody knows more of its actor than it does.
+    /// Whether this node is not amnesiac, and its actor is proven.
     fn trusts_itself(&self) -> bool {
         self.core.replica().identity().is_proven() && !self.core.replica().identity().is_amnesiac()
     }
@@ -328,9 +330,9 @@ impl CatchUp {
         self.members.refresh(false);
     }
 
-    /// Whether this node knows what it owns. What its disk says of that may be as old as the rest,
-    /// and a node that owned nothing then has nobody to hear. A member that counts knows every
-    /// layout that came into force, or else all others together do.
+    /// Whether this node knows which partitions it owns. Its stored layout may be as stale as its
+    /// rows, and a node that owned nothing in it has no co-owner to ask. Any voting member knows
+    /// every layout that took effect; failing that, all members together do.
     async fn is_informed(&self, recollection: &mut Recollection) -> bool {
         let missing = self
             .core
@@ -347,7 +349,7 @@ impl CatchUp {
                 .filter(|(_, has_told)| *has_told)
                 .map(|(peer, _)| peer),
         );
-        // They may have told of others.
+        // The peers may have reported further members.
         let others = self.core.others();
         let view = self.core.coordinator.view.load();
         let has_told = |peer: &NodeId| recollection.informants.contains(peer);
@@ -434,8 +436,8 @@ impl CatchUp {
                 .all(|peer| recollection.stand_ins.contains(peer))
     }
 
-    /// An actor that nobody can vouch for gives no dots, and a command may wait for one: a new one
-    /// needs nobody's word.
+    /// Takes a new actor if the current one cannot be proven. An unproven actor issues no dots
+    /// while commands may be waiting, and a new one needs no proof.
     async fn be_someone(&self, recollection: &Recollection) {
         let waited = recollection.began.elapsed() >= self.core.options.peer_timeout;
         if self.core.replica().identity().is_proven() || !waited || !self.coordinates_anything() {
@@ -459,8 +461,8 @@ impl CatchUp {
         let is_whole = self.trusts_itself() && self.partitions_to_catch_up().0.is_empty();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node holds what it should and coordinates its partitions");
-            // The node that coordinated them until now is to hear of it before it hears of claims:
-            // as long as two take themselves for the coordinator they depose each other.
+            // Tell the previous coordinator before claiming terms: two nodes that both act as
+            // coordinator keep deposing each other.
             let this = self.clone();
             self.core
                 .env

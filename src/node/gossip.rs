@@ -147,8 +147,9 @@ impl Gossip {
             .looked(peer, self.liveness.now(), misses);
     }
 
-    /// A peer's clock showed `theirs_ms` at some moment since `asked_ms`: by how much it is ahead is known as far as that was
-    /// long. One that is too far off is worth a line, once: its stamps are rejected, or it rejects ours.
+    /// Estimates a peer's clock offset. Its clock showed `theirs_ms` at some time since `asked_ms`,
+    /// so the round trip bounds the error. An excessive offset is logged once, since one node then
+    /// rejects the other's stamps.
     fn compare_clocks(&self, peer: NodeId, theirs_ms: u64, asked_ms: u64) {
         let ahead_of = |here_ms: u64| {
             theirs_ms
@@ -158,7 +159,7 @@ impl Gossip {
         let possible = [ahead_of(self.core.env.now_ms()), ahead_of(asked_ms)];
         let mut detector = self.liveness.detector();
         let known = detector.ahead_ms(peer);
-        // The nearest to what was known that is possible.
+        // Choose the possible offset that is closest to the previous estimate.
         let ahead_ms = known
             .unwrap_or(0)
             .max(possible[0].min(possible[1]))
@@ -177,7 +178,8 @@ impl Gossip {
         }
     }
 
-    /// Two nodes that know the same members and have other layouts would write to other owners: worth a line, once.
+    /// Logs once if a peer has the same members but another layout: the two nodes would write to
+    /// different owners.
     fn note_dispute(&self, peer: NodeId, disputes: bool) {
         let mut disputed = self.disputed.lock();
         if disputes && disputed.insert(peer) {

@@ -1,8 +1,8 @@
 //! Hinted handoff: a stand-in's hints are delivered to the owners they name, and regions that
 //! this node holds without owning them are given back and then forgotten (see rule 4 (handoff)).
 //!
-//! Hints are the fast path for short absences, and losing all of them loses nothing: what makes sure is that owners pull
-//! the whole region before it is forgotten.
+//! Hints are the fast path for short absences. Losing them loses no data, because owners pull the
+//! whole region before it is forgotten.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +29,9 @@ const WINDOW_BYTES: usize = 256 << 10;
 const WINDOWS: usize = 16;
 /// Pauses after an attempt that came to nothing: the first, and the longest.
 const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(8));
-/// All rows of a region are forgotten in one batch, for which every other write has to wait. After each, this node forgets
-/// nothing for so many times as long as that took, so that it is no matter of one command in a hundred; at most for so long.
+/// Forgetting a region is one batch that delays all other writes. After each, the node rests for
+/// this multiple of the time it took, up to this limit, so that fewer than 1 % of commands are
+/// affected.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
 /// How many times an answer's timeout an owner may take to pull a region at the first attempt.
 const PULL_TIMEOUT: u32 = 30;
@@ -177,7 +178,7 @@ impl Handoff {
             .collect();
         let time_limit = self.core.coordinator.timeout * 5;
         let arrived = sent.into_iter().map(|(number, calls)| async move {
-            // Nobody is asked where this node alone owns it by now: it has it.
+            // If this node has become the only owner there are no calls: it has the delta already.
             let answers = timeout(time_limit, join_all(calls)).await;
             answers
                 .is_ok_and(|answers| answers.iter().all(has_it))
@@ -193,7 +194,7 @@ impl Handoff {
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
         let view = self.core.coordinator.view.load();
         let holders = view.holders(delta.region);
-        // It may have left, or own something else by now.
+        // The hint's owner may have left, or no longer hold the region.
         let to: Vec<NodeId> = if holders.contains(&owner) && view.nodes.contains_key(&owner) {
             vec![owner]
         } else {
@@ -252,7 +253,8 @@ impl Handoff {
         }
     }
 
-    /// For how long this node is to forget nothing when that took so long. Where nobody waits there is no need.
+    /// How long to rest after forgetting a region took `took`. No rest is needed without clients to
+    /// delay.
     fn rest_after(&self, took: Duration, restoring: bool) -> Duration {
         if restoring {
             // A restore waits for this, and the usual rest would add seconds to it for every region.
@@ -325,7 +327,7 @@ impl Handoff {
     /// Forgets a region unless it has changed since its digest was this one; says whether it did.
     async fn forget(self: &Arc<Self>, region: Region, digest: (u128, u64)) -> bool {
         let committer = self.core.replica().committer();
-        // By a new layout it may have to own what it was about to forget.
+        // A new layout may have made this node an owner of the region.
         let this = self.clone();
         let forget = move || {
             this.core

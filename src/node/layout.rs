@@ -20,7 +20,7 @@ use crate::replication::repair::sync::Brought;
 use crate::replication::repair::throttle::Work;
 use crate::ring::Layout;
 
-/// How often to look when nobody rings.
+/// The polling interval when there is no notification.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often to look while no change is on its way.
 const IDLE: Duration = Duration::from_secs(1);
@@ -36,18 +36,18 @@ const TOLD_AT_ONCE: usize = 8;
 pub enum Wish {
     /// A member gets a place: of this weight and zone, or those that it names itself.
     Join {
-        /// Which.
+        /// The member.
         node: NodeId,
         /// Its part of the data, relative to others'; 0: none.
         weight: Option<u32>,
-        /// What it may fail together with.
+        /// Its failure zone.
         zone: Option<String>,
     },
     /// A member stands in another zone, whether it has a place or not.
     Zone {
-        /// Which.
+        /// The member.
         node: NodeId,
-        /// What it may fail together with.
+        /// Its failure zone.
         zone: String,
     },
     /// A member gives all that it has to the others, and ends.
@@ -165,9 +165,9 @@ impl LayoutChanges {
         true
     }
 
-    /// With the first data that a cluster holds its layout becomes one that only a change replaces:
-    /// a node that comes after that owns nothing until it has what it is to own. Whether it has
-    /// become so now.
+    /// Freezes the layout once the cluster holds its first data. From then on only a layout change
+    /// replaces it, and a new node owns nothing until it has pulled its partitions. Returns whether
+    /// this call froze it.
     pub(super) fn found(&self, membership: &mut Membership) -> bool {
         let founds =
             membership.is_founding() && self.core.holds_data() && membership.present().count() > 1;
@@ -213,8 +213,8 @@ impl LayoutChanges {
         OwnershipEpoch::new(membership.in_force(), Some(&view.epoch)) == *view.epoch
     }
 
-    /// What nobody has to tell this node: to take its place when it has joined, to end when it has
-    /// left, and to see to it that nobody counts on a member that was removed.
+    /// The steps that this node takes without an operator: taking its place after joining, ending
+    /// after leaving, and taking removed members out of the layout.
     fn see_to_itself(&self, membership: &mut Membership) -> bool {
         if membership.layouts.change().is_some() || !self.core.is_ready() {
             return false;
@@ -361,7 +361,7 @@ impl LayoutChanges {
     fn has_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) {
         let news = {
             let mut membership = self.members.lock();
-            // Another one may have won meanwhile.
+            // Another proposed layout may have won meanwhile.
             let is_same = *membership.latest() == *next;
             let news =
                 is_same && !partitions.is_empty() && membership.hold(self.core.me, partitions);
@@ -411,7 +411,7 @@ impl LayoutChanges {
         }
     }
 
-    /// The members as they would be if this came true, and what of the next layout it is about.
+    /// The membership that `wish` would produce, and the parts of the next layout that it concerns.
     ///
     /// # Errors
     /// Why it cannot, in one line.
@@ -452,7 +452,8 @@ impl LayoutChanges {
         })
     }
 
-    /// One that has just started may not have heard of a change that all others have begun.
+    /// Refuses on a node that has just started, which may not know of a change that the others have
+    /// begun.
     fn check_informed(&self) -> Result<(), String> {
         if self.core.is_ready() {
             Ok(())
@@ -461,7 +462,7 @@ impl LayoutChanges {
         }
     }
 
-    /// To one that has just started everybody looks dead.
+    /// Refuses on a node that has just started, to which all peers still look dead.
     fn check_looked_around(&self) -> Result<(), String> {
         let has_looked =
             self.core.is_ready() || self.liveness.now() >= self.core.options.failure_timeout;

@@ -1,4 +1,4 @@
-//! What a node does by itself: a pause and a step each.
+//! A node's periodic background jobs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,14 +15,14 @@ use crate::replica::Intake;
 use crate::replication::repair::throttle::{INTERVAL, Work};
 
 const REAP_PAUSE: Duration = Duration::from_millis(100);
-/// How often it is looked for clients that wait although there is something.
+/// How often to check for blocked clients whose keys have data.
 const QUEUES_PAUSE: Duration = Duration::from_millis(500);
-/// How often it is looked for values beside each other of which one was never acknowledged.
+/// How often to check for siblings that a deposed coordinator left.
 const SIBLINGS_PAUSE: Duration = Duration::from_millis(500);
 const TEND_PAUSE: Duration = Duration::from_millis(250);
-/// Of housekeeping's turns, every how-manieth writes clocks and lets the store tidy itself.
+/// Housekeeping turns between two checkpoints, which write clocks and let the store tidy itself.
 const TURNS_TO_CHECKPOINT: u32 = 240;
-/// Of the reaper's turns, every how-manieth asks others whether the clocks that ended collections may be forgotten.
+/// Reaper turns between two attempts to collect range tombstones.
 const TURNS_TO_FORGET: u32 = 10;
 /// Rows that one turn of a purge looks at: commands of that partition wait for it.
 const PURGE_BATCH: usize = 250;
@@ -146,7 +146,7 @@ impl Chores {
                 )
                 .await;
         }
-        // What was taken out must be out before nothing says any more that it was hidden.
+        // The purge must be committed before the record that these rows are hidden is dropped.
         committer.wait(committer.last()).await.map_err(stored)?;
         self.core.replica().purged_key(region, head, &hidden)
     }

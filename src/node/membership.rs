@@ -55,7 +55,7 @@ pub struct Members {
     outlived: AtomicBool,
     /// Why this node is no member any more.
     dismissed: OnceLock<Departure>,
-    /// Rung when it is none.
+    /// Notified when this node stops being a member.
     dismissal: Notify,
     /// Former ownership epochs of which something may still be under way.
     past: Mutex<Vec<Weak<OwnershipEpoch>>>,
@@ -154,9 +154,9 @@ impl Members {
         }
     }
 
-    /// What others say of this node itself. That it was removed, or that another process began a
-    /// later life under its id, ends it. A former life of its own, of which a clock that was set
-    /// back made a later one, is outdone.
+    /// Acts on the peers' record of this node. The node ends if it was removed, or if another
+    /// process started a later incarnation under its id. If a former incarnation of its own only
+    /// looks later because the clock was set back, it takes a higher one.
     fn stand_for_itself(&self, members: &mut Membership, own: Option<Member>) {
         // One that has left by itself is about to end.
         let own = own.filter(Member::is_present);
@@ -334,8 +334,8 @@ impl Members {
         })
     }
 
-    /// Whether some member has data, for all that is known: one that does not answer may, and may have been the only one that
-    /// knew of it.
+    /// Whether any member may hold data. A member that does not answer may, and may be the only one
+    /// to know it.
     async fn may_hold_data(&self) -> bool {
         if self.core.holds_data() || !self.membership().is_founding() {
             return true;
@@ -428,7 +428,8 @@ impl Members {
         let moved = view.slots.hash != old.slots.hash;
         self.core.coordinator.swap(view);
         if is_missed {
-            // Others may go on sending this node what is for the one that it does not reach.
+            // Ping at once, or peers may keep sending this node commands for a node that it cannot
+            // reach.
             self.liveness.hurry();
         }
         if moved {
@@ -471,7 +472,7 @@ impl Members {
             // A node that becomes an owner by a change of layout holds all that the others do.
             let changing = old.epoch.is_changing() || new.epoch.is_changing();
             let moved = !changing && old.ring.owners(partition) != new.ring.owners(partition);
-            // What it coordinated for others it has not heard of as an owner does.
+            // Coordinating a region for its owners did not give this node all of its rows.
             let gained = |(region, _)| new.owns_region(region) && !old.owns_region(region);
             let gains = || {
                 changing
@@ -505,7 +506,7 @@ impl Members {
         self.note_loneliness(old, new);
     }
 
-    /// One that had peers and has none serves what it can, and says once that it is by itself.
+    /// Logs once when this node has lost all of its peers. It keeps serving what it can.
     fn note_loneliness(&self, old: &ClusterView, new: &ClusterView) {
         let live =
             |view: &ClusterView| view.nodes.values().filter(|standing| standing.live).count();
@@ -560,7 +561,7 @@ impl Members {
         self.membership.lock().clone()
     }
 
-    /// Whether nothing is under way any more that began when owners stood otherwise than now.
+    /// Whether all commands of earlier ownership epochs have ended.
     pub(super) fn past_is_over(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
@@ -593,7 +594,7 @@ fn removed(id: NodeId) -> String {
     format!("node {id} was removed from its cluster: to join again it needs an empty directory")
 }
 
-/// How owners stand by these members: as before, if nothing changed.
+/// The ownership epoch for this membership; the previous one if ownership is unchanged.
 fn epoch_of(membership: &Membership, old: &ClusterView) -> Arc<OwnershipEpoch> {
     let epoch = OwnershipEpoch::new(membership.in_force(), Some(&old.epoch));
     if epoch == *old.epoch {

@@ -2,11 +2,11 @@
 //!
 //! Rows of which an earlier change did not arrive (see rule 11 (missed updates)).
 //!
-//! A replica that gets a delta that replaces what it never had does not know what that had
-//! replaced: an old value may still lie there, and hide the new one if its clock ran ahead. So the
-//! row is fetched from the node that sent the delta, and the delta is acknowledged after that only.
-//! Where it cannot be fetched the delta is kept and does not count, nor does any later one of the
-//! row, until it was.
+//! A replica may get a delta that supersedes a version it never had. It then cannot know which
+//! older values that version superseded: one may remain, and hide the new value if its stamp is
+//! ahead. So the replica fetches the row from the sender before it acknowledges. If the fetch
+//! fails, the delta is applied but does not count towards the quorum, nor do later ones of that row
+//! until a fetch succeeds.
 //!
 //! An increment has a gap as well where its coordinator counted a version that is unknown here.
 

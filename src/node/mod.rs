@@ -240,7 +240,7 @@ impl Node {
     }
 }
 
-/// A node without others: nobody knows more than it does, and nobody has what it may have forgotten.
+/// Lets a node without peers trust itself: no other node can know more, or have data that it lost.
 fn trust_alone(replica: &Replica) {
     replica.identity().prove();
     if replica.identity().is_amnesiac() {

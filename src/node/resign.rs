@@ -1,6 +1,5 @@
-//! The end of a node in the eyes of the others: they coordinate what it did, and a peer that had
-//! sent it a command before it heard of that still gets its answer. So nobody has to be told that
-//! something may or may not have been done.
+//! Resigning before shutdown. Peers take over coordination, and commands that they forwarded before
+//! they heard of it are still answered. So no client is left with an unknown outcome.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +14,8 @@ use crate::peer::Response;
 
 /// When no command has come for so long, none is on its way.
 const QUIET: Duration = Duration::from_millis(50);
-/// How long others may go on: what this node alone owns nobody else coordinates.
+/// The longest wait for peers to stop forwarding. They never stop for partitions that only this
+/// node owns.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a node has given up coordinating, and the commands that others have sent it since.

@@ -21,11 +21,11 @@ pub struct NodeCore {
     pub coordinator: Arc<Coordinator>,
     pub(super) env: Arc<dyn Env>,
     pub(super) options: NodeOptions,
-    /// Rung when there may be something to catch up on.
+    /// Notified when there may be something to catch up on.
     pub(super) catch_up_due: Notify,
-    /// Rung when a change of layout may go on.
+    /// Notified when a layout change may advance.
     pub(super) layout_rung: Notify,
-    /// Rung when there may be something to pull for it.
+    /// Notified when a layout change may have partitions to pull.
     pub(super) transfer_rung: Notify,
     pub(super) resignation: Resignation,
     /// It holds what its partitions' owners should, and may coordinate.
@@ -70,7 +70,7 @@ impl NodeCore {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// What it holds.
+    /// This node's data.
     pub fn replica(&self) -> &Arc<Replica> {
         &self.coordinator.replica
     }
@@ -88,7 +88,8 @@ impl NodeCore {
 
     /// How this node is, for its peers.
     pub fn health(&self) -> Health {
-        // One with little room still answers for all that it has, and stores what peers tell while it can.
+        // A node that is short of disk space still serves reads, and stores its peers' deltas while
+        // it can.
         let votes = self.replica().intake().check_sound().is_ok()
             && !self.replica().identity().is_amnesiac();
         Health {

@@ -22,7 +22,7 @@ const WITNESSES: usize = 3;
 pub(super) struct Watch {
     detector: Mutex<Detector>,
     started: Instant,
-    /// Rung when there is new evidence.
+    /// Notified when there is new evidence.
     rung: Notify,
 }
 
@@ -48,7 +48,8 @@ impl Watch {
     }
 }
 
-/// The world as a coordinator reaches it: what becomes of its calls is evidence.
+/// The coordinator's environment, wrapped to report the outcome of each call to the failure
+/// detector.
 pub(super) struct Watched {
     pub env: Arc<dyn Env>,
     pub watch: Arc<Watch>,
@@ -152,7 +153,8 @@ impl Liveness {
         })
     }
 
-    /// Asks a few others when they last heard of a member that is silent. What they say is for people.
+    /// Asks a few peers when they last heard from a silent member. Their answers only inform
+    /// operators.
     pub(super) async fn probe_some(self: Arc<Self>, about: NodeId) {
         self.probe(about, u64::MAX, self.core.some_live(about, WITNESSES))
             .await;
@@ -165,7 +167,8 @@ impl Liveness {
         if self.is_live(about) || self.probe(about, life, self.core.others_live(about)).await {
             return true;
         }
-        // It reached this node a moment ago, and may have ended since: one that lives asks again before that is forgotten.
+        // The member reached this node recently, but may have died since. A live one pings again
+        // before that evidence expires.
         while self
             .watch
             .detector
@@ -234,7 +237,7 @@ impl Liveness {
             .any(|id| detector.is_unknown(id, now))
     }
 
-    /// There is something that all others have to hear now.
+    /// Triggers the next round of pings at once.
     pub(super) fn hurry(&self) {
         self.watch.detector.lock().hurry();
         self.watch.rung.notify_one();

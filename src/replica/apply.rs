@@ -33,7 +33,7 @@ use crate::storage::{Change, Space, Ticket};
 pub(super) struct RowUpdate {
     pub row: Bytes,
     token: Token,
-    /// What of its key it is.
+    /// The row's role within its key.
     pub tag: Tag,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
@@ -135,7 +135,7 @@ impl Replica {
         if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
             self.pass(state, delta.region, row_update, gained, hint)?;
         }
-        // Also of what was known already: it may still be on its way to the store.
+        // A known delta gets a ticket too: it may not be committed yet.
         Ok(Applied {
             ticket: state.last,
             missed_updates,
@@ -296,7 +296,8 @@ impl Replica {
         before: Arc<Cell>,
         after: Arc<Cell>,
     ) -> Result<RowUpdate, Fault> {
-        // A peer's word is not taken for it: a row of another region would be counted and compared in the wrong place.
+        // Validate the peer's row key: a row of another region would be counted and compared in the
+        // wrong place.
         let token = RowKey::token_of(&row).filter(|token| {
             self.partitions.of_token(*token) == region.partition
                 && row.first() == Some(&region.db.0)
@@ -318,7 +319,7 @@ impl Replica {
         })
     }
 
-    /// What clears hide of a row, those included that rows on their way bring.
+    /// The dots that clears hide in a row, including the clears in this batch.
     fn hides_within(
         &self,
         state: &RegionState,
@@ -495,10 +496,10 @@ impl Replica {
     }
 }
 
-/// Rows with what they will be.
+/// Rows with their new cells.
 type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
-/// Head rows first: what they clear goes before what comes with it.
+/// Orders head rows first, so that their clears apply before the elements of the same delta.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
     let mut heads = rows;
     let mut others = &rows[..0];
@@ -513,10 +514,11 @@ fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowCha
     heads.chain(others.iter().filter(|(row, _)| !RowKey::is_head(row)))
 }
 
-/// Rows that are looked through rather than put in order.
+/// Up to this many rows are searched linearly instead of sorted.
 const FEW: usize = 4;
 
-/// What is replaced, removed or hidden with these rows, and what was so before it arrived.
+/// The dots that these updates supersede, remove or hide, and those that were superseded before
+/// they arrived.
 fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
     let mut gone = Clock::new();
     let mut add = |dot: Dot| _ = gone.add(dot);
@@ -550,8 +552,8 @@ fn gone_with(row_update: &[RowUpdate], gained: &[Dot]) -> Clock {
 /// Dots that a change brings.
 type Gained = SmallVec<[Dot; 2]>;
 
-/// What `change` makes of a cell of which clears hide what `hides` says; none if it stays as it is. `gained` collects the
-/// dots that are new to the region.
+/// Applies `change` to a cell, given the dots that clears hide (`hides`); `None` if the cell stays
+/// the same. `gained` collects the dots that are new to the region.
 fn changed_by(
     before: &Cell,
     state: &RegionState,
@@ -563,7 +565,8 @@ fn changed_by(
         clock: &state.clock,
         clear: hides,
     };
-    // A dot is of one row: what others gained need not be looked through, which for a million rows would take for ever.
+    // A dot belongs to one row, so skip the dots that other rows gained. Searching them would take
+    // quadratic time.
     let mut after = None;
     let from = gained.len();
     for dot in &change.superseded {

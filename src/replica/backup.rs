@@ -33,9 +33,10 @@ pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Se
 const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
 impl Replica {
-    /// Takes in the next rows of a region's copy, ascending; `from` is where those before them ended, and the answer where these do.
-    /// Rows that lie between them here and are not in the copy are merged with nothing: it may have seen them gone, and another copy
-    /// brought them. Where there are no more rows, that is all to the region's end.
+    /// Merges the next rows of a region's copy, in ascending order. `from` is where the previous
+    /// page ended; returns where this one ends. Local rows in that range that the copy lacks are
+    /// merged with an empty cell, since the copy may have seen the deletion of rows that another
+    /// copy brought. An empty page covers the rest of the region.
     pub fn restore_rows(
         &self,
         region: Region,
@@ -67,7 +68,7 @@ impl Replica {
         Ok(to)
     }
 
-    /// Whether a row was here and is gone: all that it says was seen, and nothing of it is left.
+    /// Whether a row was deleted here: all versions in `said` were seen, and none is left.
     pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
         let seen = self
             .regions

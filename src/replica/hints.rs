@@ -65,7 +65,8 @@ struct Inner {
     partitions: Vec<u64>,
 }
 
-/// The hints of one owner, ascending by number. What is gone in the middle stays until it comes to the front.
+/// The hints of one owner, ascending by number. An entry deleted in the middle stays until it
+/// reaches the front.
 #[derive(Default)]
 struct Queue {
     entries: VecDeque<Entry>,

@@ -38,7 +38,7 @@ use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 /// How many counters each lease allows every region. A busy region uses some hundred thousand a second.
 const LEASE: u64 = 1 << 22;
 
-/// Of 64 bits of chance, how many do not count towards how far above its former life's ceiling a life begins.
+/// How many of 64 random bits are dropped to get the gap above the previous life's ceiling.
 const NEARNESS: u32 = 30;
 
 /// First byte of the mark.
@@ -85,8 +85,8 @@ pub struct ActorLife {
     pub actor: ActorId,
     /// Counters go on after this, in every region.
     pub floor: u64,
-    /// Counters from the first to the last of these were left out on the way there: nobody has given them, unless this disk
-    /// forgot a life. None if the last is below the first.
+    /// The inclusive range of counters skipped at startup; empty if the last is below the first.
+    /// They were never issued, unless this disk was rolled back.
     pub skipped: (u64, u64),
     /// Tells openings of the store apart: incarnations of regions begin with it.
     pub nonce: u64,
@@ -136,7 +136,8 @@ impl Identity {
             Some(mark) => (mark.actor, mark.ceiling.saturating_add(nonce >> NEARNESS)),
             None => (given.fresh, 0),
         };
-        // Above all former ones, also of other actors: so that the last row of no two lives is the same.
+        // Stay above all former ceilings, even of other actors, so that no two lives write the same
+        // last row.
         let spent = mark.map_or(0, |mark| mark.ceiling).max(floor);
         let skipped = known
             .filter(|mark| !mark.clean)
@@ -262,7 +263,7 @@ impl Identity {
             proven: AtomicBool::new(true),
             doubted: AtomicBool::new(false),
         };
-        // A new name brings nothing back, and what was doubted has lost something.
+        // A new actor does not restore lost data, and a doubted actor implies such a loss.
         let amnesiac = amnesiac || self.is_amnesiac();
         let mark = Mark {
             amnesiac,
@@ -294,8 +295,8 @@ impl Identity {
         self.synced.load(Ordering::Acquire)
     }
 
-    /// Before anything is acknowledged that is not synced, the mark says that the machine's end may take it. Blocks on
-    /// the disk.
+    /// Records in the mark that a machine crash may lose acknowledged writes. Call it before
+    /// acknowledging an unsynced write. Blocks on the disk.
     pub(super) fn expect_unsynced(&self) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
         let now = self.mark_now();
@@ -323,7 +324,7 @@ impl Identity {
 
     fn raise(&self, ceiling: u64) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        // A life that began meanwhile has a higher one.
+        // A life that began meanwhile has a higher ceiling.
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
         self.store.set_mark(&Mark { ceiling, ..now }.write())?;
@@ -384,15 +385,15 @@ impl Mark {
         Ok(mark)
     }
 
-    /// Whether the machine may have gone down with something that had been acknowledged: what a killed process wrote,
-    /// the kernel still has.
+    /// Whether a machine crash may have lost acknowledged writes. Killing the process loses none:
+    /// the kernel still has them.
     fn may_have_lost_its_end(&self, boot: u128) -> bool {
         let same_boot = self.boot != 0 && self.boot == boot;
         !self.clean && !self.synced && !same_boot
     }
 }
 
-/// What an amnesiac tells its operator.
+/// The reason for this node's amnesia, for the operator.
 fn why_amnesiac(
     mark: Option<Mark>,
     known: Option<Mark>,

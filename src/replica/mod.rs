@@ -475,7 +475,8 @@ impl Replica {
     /// Whether the effect of `dot` is here.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
         self.regions.existing(region).is_some_and(|state| {
-            // Asking about an own dot that was never given says something, too; the answer is no either way.
+            // A question about an unissued own dot puts the actor in doubt. The answer is no either
+            // way.
             let _ = self
                 .identity
                 .refuse_unissued(&state, || state.is_unissued(dot));
@@ -521,7 +522,7 @@ impl Replica {
     /// work.
     pub async fn keep_up(&self) {
         while self.is_behind() {
-            // A failure is for the next change to say.
+            // The next change reports a failure.
             let _ = self.committer.wait(self.committer.last()).await;
         }
     }

@@ -81,7 +81,7 @@ impl Replica {
             synced: options.sync == SyncPolicy::Always,
         };
         let identity = Arc::new(Identity::take_up(store.clone(), given)?);
-        // What a killed process committed may not have reached the disk; nothing later would make it.
+        // A killed process may have left unsynced commits, and nothing later would sync them.
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));

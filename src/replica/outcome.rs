@@ -7,8 +7,8 @@ use crate::causality::Dot;
 use crate::model::{Delta, Draft, Fault, RowSource, WriteOutcome};
 
 impl Replica {
-    /// What became of the versions that an attempt at a command wrote, as far as the rows know at `now` (milliseconds since
-    /// the epoch): the worst of all its rows. To be asked when the others' rows have been merged.
+    /// The outcome of the versions that an attempt wrote, at `now` (milliseconds since the epoch):
+    /// the worst of all its rows. Call it after merging the peers' rows.
     pub fn outcome(
         &self,
         region: Region,
@@ -26,7 +26,7 @@ impl Replica {
         Ok(worst)
     }
 
-    /// Whether something that others did may have become known of a region since this node gave `dot` there.
+    /// Whether another actor's change may have reached a region since this node issued `dot`.
     pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
         self.regions
             .existing(region)

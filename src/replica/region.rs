@@ -43,7 +43,8 @@ pub struct RegionState {
     pub actor: Option<ActorId>,
     /// That actor's last counter here. It outlives the clock, which a stand-in forgets.
     pub counter: u64,
-    /// That counter when something was last learned here that others did, see [`RegionState::has_learned_since`].
+    /// The value of `counter` when another actor's change last arrived; see
+    /// [`RegionState::has_learned_since`].
     pub learned: u64,
     /// Counter shares that began at or before it are not extended (see rule 3 (counters)): a former
     /// life may have extended them further than is stored here, or they were forgotten here, and
@@ -62,7 +63,8 @@ pub struct RegionState {
     pub expiry_index: ExpiryIndex,
     /// Whether the stored record lacks something that only notes have.
     pub noted: bool,
-    /// The clear as a number, by which key summaries say under which one they were made; 0 for none.
+    /// A number that identifies the clear; 0 for none. Key summaries record under which one they
+    /// were made.
     pub under: u64,
     /// Rows of collections that the store may not have yet.
     pub pending: RefCell<PendingRows>,
@@ -70,9 +72,10 @@ pub struct RegionState {
     pub queue_ends: RefCell<QueueEndCache>,
     /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
     pub ranks: RefCell<Ranks>,
-    /// Its last change: when that is stored, all is that is known here.
+    /// The ticket of the region's last change. Once that is committed, the store has the whole
+    /// region.
     pub last: Ticket,
-    /// Head rows of keys that were ended by a clock: hidden rows may still be stored, or the clock is still kept.
+    /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
     pub ended: BTreeSet<Bytes>,
     /// The pulls of this region that are under way.
     pub syncs_in_flight: SyncsInFlight,
@@ -111,7 +114,7 @@ impl Tally {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RowFacts {
     present: bool,
-    /// It has an end as a plain read answers it.
+    /// Whether the value that plain reads show has a deadline.
     expiring: bool,
     counter_tombstone: bool,
     siblings: bool,
@@ -224,7 +227,7 @@ impl RegionState {
         self.pending.get_mut().put(row, left, ticket, committed);
     }
 
-    /// Remembers a head row as long as there is something to be done about what ended its collections.
+    /// Tracks a head row for as long as its range tombstones need cleanup.
     pub fn note_ended(&mut self, row: &Bytes, head: &Cell) {
         if head.is_ended() {
             self.ended.insert(row.clone());

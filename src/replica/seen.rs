@@ -1,11 +1,10 @@
 //! Other actors' counter sums that a range tombstone hides (see rule 3 (counters)).
 //!
-//! A replica that removes a counter notes the sums that others had reached, for shares that go on
-//! elsewhere at that moment. A collection of any size is ended by one version, without a look at
-//! its rows. So the replica that ends it keeps these sums to itself, in a row beside each element
-//! that is swept up, until all owners know of the end and nothing of theirs is unheard. By then it
-//! is known which shares went on: for those, and only those, it writes what a removal by itself
-//! would have left.
+//! Deleting a counter records the sums that other actors had reached, in case they extend their
+//! shares concurrently. A range tombstone deletes a collection without reading its rows, so it
+//! cannot do that. Instead the deleting replica keeps those sums locally, in a row beside each
+//! purged element, until all owners know the tombstone and it has all their writes. It then knows
+//! which shares were extended, and writes counter tombstones for those alone.
 //!
 //! Where nobody else has counted nothing is kept.
 
@@ -46,7 +45,7 @@ impl Replica {
             .map(|summary| &summary.parts[..])
             .filter(|_| ended)
             .unwrap_or_default();
-        // Of smaller ones the others have been told.
+        // For smaller collections the peers were already sent the sums.
         let is_large = parts.iter().map(|part| part.rows).sum::<u64>() > WALKED;
         summary.remembers |= is_large
             && parts
@@ -80,8 +79,8 @@ impl Replica {
         Ok(rows)
     }
 
-    /// Whether sums are kept for a key: when all owners know of its end, and this one of all that they did before they did, it
-    /// is time for [`Replica::take_off`].
+    /// Whether sums are kept for a key. [`Replica::take_off`] is due once all owners know its
+    /// tombstone, and this replica has all that they wrote before they did.
     pub fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.cell(region, head)?;
         Ok(cell
@@ -89,8 +88,8 @@ impl Replica {
             .is_some_and(|summary| summary.remembers && summary.hidden.is_none()))
     }
 
-    /// Takes from counters that went on elsewhere what had been removed, about `limit` of them, and keeps it no longer. Says
-    /// whether there may be more.
+    /// Subtracts the deleted sums from about `limit` counters that were extended concurrently, and
+    /// drops the kept sums. Returns whether more may remain.
     pub fn take_off<S>(
         &self,
         region: Region,
@@ -148,7 +147,7 @@ impl Replica {
     }
 }
 
-/// Where it is kept what was seen in the row of an element: under its tag and name.
+/// The key of the row that keeps an element's seen sums, made of the element's tag and name.
 fn seen_row(head: &[u8], tag: Tag, row: &Bytes) -> Bytes {
     RowKey::element(
         head,

@@ -108,7 +108,7 @@ impl Hiding {
         Ok((!cell.is_blank() && self.lets_pass(row, &mut cell)).then_some(cell))
     }
 
-    /// Takes what is hidden out of a row's cell; says whether there is something left that travels.
+    /// Removes hidden versions from a cell. Returns whether anything is left to replicate.
     pub fn lets_pass(&mut self, row: &[u8], cell: &mut Cell) -> bool {
         let Some((tag, _)) = RowKey::split(row) else {
             return false;

@@ -1,4 +1,5 @@
-//! What a node needs of whatever keeps its users: scripts run where their keys are, and peers tell of changes.
+//! The interface to the ACL users. A node needs it to run forwarded scripts, and to accept changes
+//! of users from peers.
 
 use std::sync::{Arc, Weak};
 

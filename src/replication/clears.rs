@@ -1,8 +1,8 @@
 //! Collecting range tombstones, the clocks that deleted collections (see rule 2 (range tombstones)).
 //!
-//! A collection is ended by the clock of its coordinator, which stays in the head row: so a replica that gets a row late
-//! knows that it is gone. When every owner has seen the clearing and all that it names, nobody needs it any more, and it
-//! goes by an ordinary causal removal. While an owner is away it stays, however long.
+//! Deleting a collection stores the coordinator's clock in the head row, so a replica that receives
+//! a row late knows that it is deleted. Once every owner has seen this tombstone and all dots in
+//! it, an ordinary causal removal drops it. It stays for as long as any owner is away.
 //!
 //! Counters that went on elsewhere at the moment of the end are settled in the same way: see
 //! [`Replica::take_off`](crate::replica::Replica::take_off).
@@ -68,9 +68,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Of these head rows, has counters that others went on with count only what they had not seen
-    /// removed. Done by the node that removed them, when no other node can have anything of the
-    /// region that is not known here.
+    /// For these head rows, subtracts the deleted sums from counters that other nodes incremented
+    /// concurrently. The node that deleted them does this once no peer can hold changes of the
+    /// region that are unknown here.
     pub async fn reconcile_counters(
         self: &Arc<Self>,
         region: Region,

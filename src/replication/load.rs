@@ -1,5 +1,5 @@
-//! How much this node may be coordinating at once. What comes beyond that is refused before anything is done: a queue
-//! that only grows helps nobody, and its commands would be answered when nobody waits any more.
+//! Limits how many commands this node coordinates at once. Further commands are refused before they
+//! have any effect: an unbounded queue would answer them after their clients had given up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::view::OwnershipEpoch;
 use crate::metrics;
 
-/// What is under way.
+/// Counts the commands in flight, and their bytes.
 pub struct Load {
     commands: AtomicUsize,
     bytes: AtomicUsize,
@@ -19,11 +19,11 @@ pub struct Load {
     most_bytes: usize,
 }
 
-/// A command that was let in. It is out when this is dropped.
+/// An admitted command. It counts until this is dropped.
 pub struct Entered {
     load: Arc<Load>,
     bytes: usize,
-    /// When it began, as owners stood: it goes by that until its end.
+    /// The ownership epoch in which the command began, and which it follows to its end.
     epoch: Option<Arc<OwnershipEpoch>>,
 }
 

@@ -93,7 +93,8 @@ pub struct Task {
     pub hops: u8,
     /// The idempotency id, if the write must be done only once.
     pub idempotency_id: Option<IdempotencyId>,
-    /// Until when it may be begun, by this node's [`Env::uptime_ms`]; as long as anybody waits, if nothing is said.
+    /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
+    /// limit.
     pub until_ms: Option<u64>,
 }
 
@@ -115,7 +116,7 @@ impl Task {
 /// A command that may change rows.
 type WriteCommand = fn(&Call, &mut Draft) -> Answer;
 
-/// What a command came to.
+/// The result of a command.
 #[derive(Debug, Clone)]
 pub struct Finished {
     /// For the client.
@@ -130,14 +131,14 @@ pub enum Started {
     Done(Finished),
     /// It is answered once the store has it.
     Committed(Finished, Ticket),
-    /// It needs others.
+    /// The command waits for other nodes.
     Later(BoxFuture<'static, Finished>),
 }
 
 /// Routes, reads and writes commands. It dereferences to the core that it shares with its parts.
 pub struct Coordinator {
     core: Arc<CoordinatorCore>,
-    /// Rung when other nodes answer for some slots.
+    /// Notified when slots move to other nodes.
     pub slots_moved: Arc<Notify>,
     /// How fast peers answer.
     pub peer_latencies: PeerLatencies,
@@ -224,8 +225,9 @@ impl Coordinator {
         }
     }
 
-    /// Until when `node` may begin what is waited for here as long as `timeout` says, or no longer than `until_ms`; as its clock
-    /// shows it. Nothing where that is not known: its program is older, or it has not answered yet.
+    /// The deadline, on the clock of `node`, for starting a request that this node awaits for
+    /// `timeout` and at most until `until_ms`. `None` if that clock is unknown: the peer runs an
+    /// older version, or has not answered yet.
     pub(super) fn until(
         &self,
         node: NodeId,

@@ -25,15 +25,16 @@ const LOOK: u32 = 16;
 /// What a new answer weighs in the mean.
 const WEIGHT: f64 = 1.0 / 16.0;
 
-/// Nobody is hedged sooner: to ask a second peer costs as much.
+/// The shortest delay before a hedge: asking a second peer takes about as long.
 const LEAST_HEDGE: Duration = Duration::from_millis(1);
-/// Of the percentile, how much a peer may take before its replica slot is given away, and what it always may.
+/// How many times its percentile a peer may take before a stand-in replaces it, and the least time
+/// that it always gets.
 const FORBEARANCE: u32 = 8;
 const LEAST_FORBEARANCE: Duration = Duration::from_millis(100);
 /// The fraction of the timeout that is left for a stand-in.
 const LEFT: u32 = 3;
 
-/// What each question earns towards a hedge, and how many hedges can be saved up.
+/// The fraction of a hedge that each request earns, and how many hedges can be saved up.
 const EARNED: f64 = 0.05;
 const SAVED: f64 = 10.0;
 
@@ -76,7 +77,7 @@ impl PeerLatency {
         (self.times.weight() >= 1.0).then(|| Duration::from_secs_f64(self.mean_s))
     }
 
-    /// What 99 of 100 answers do not exceed; none of a peer that has hardly been asked.
+    /// The 99th percentile of the peer's latency; `None` with too few samples.
     pub fn p99(&self) -> Option<Duration> {
         self.p99
     }
@@ -126,7 +127,7 @@ impl PeerLatencies {
         far.max(LEAST_FORBEARANCE).min(self.most / LEFT)
     }
 
-    /// Something was asked that may have to be hedged.
+    /// Counts a request, which adds to the budget for hedges.
     pub fn asked(&self) {
         let mut hedges = self.hedges.lock();
         *hedges = (*hedges + EARNED).min(SAVED);

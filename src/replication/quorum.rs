@@ -36,7 +36,7 @@ pub struct Need {
 }
 
 impl Need {
-    /// More than there ever are.
+    /// A quorum that can never be met.
     pub const MORE: Need = Need {
         replicas: usize::MAX,
         asked: usize::MAX,
@@ -44,7 +44,7 @@ impl Need {
         strict: false,
     };
 
-    /// So many of so many owners.
+    /// A quorum of `asked` replicas among `owners`.
     fn of(asked: u8, owners: usize, strict: bool) -> Need {
         let asked = usize::from(asked).max(1);
         Need {
@@ -70,7 +70,8 @@ pub fn to_meet_all(owners: usize, write: usize) -> usize {
 }
 
 impl Need {
-    /// In how many of how many zones something is, if that is too few on either side. `have` are the replica slots that have it.
+    /// If a write is in too few zones on either side of a layout change: how many zones it is in,
+    /// and how many it needs. `have` are the replica slots that stored it.
     pub fn lacks_zones(
         &self,
         view: &ClusterView,
@@ -111,7 +112,8 @@ impl Quorums {
         }
     }
 
-    /// Sets those of all databases, of which `own` (database, R, W) have theirs. None passes through another value.
+    /// Sets R and W of all databases, with the exceptions in `own` (database, R, W). No database
+    /// has an intermediate value meanwhile.
     pub fn set(&self, read: u8, write: u8, own: &[(u8, u8, u8)]) {
         for (at, setting) in self.databases.iter().enumerate() {
             let own = own.iter().find(|(db, ..)| usize::from(*db) == at);

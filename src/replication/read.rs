@@ -89,8 +89,9 @@ impl Question<'_> {
         unsure
     }
 
-    /// Whether `peer` may have replaced what another one brought since it was asked: it would have said so only of what it was
-    /// asked about, and it looks as if it had never seen it.
+    /// Whether `peer` may have superseded a version that another peer delivered after `peer` was
+    /// asked. Its answer covers only the dots in its request, so it would seem never to have seen
+    /// that version.
     fn is_unsure(&self, peer: NodeId) -> bool {
         let told = self
             .told
@@ -120,7 +121,7 @@ pub(super) struct Asking {
 
 /// What came of a peer's answers.
 struct Merged {
-    /// What it lacked, on its way to it.
+    /// The read repair that was sent to the peer.
     repair: Option<fan_out::Call>,
     /// Head rows of keys of which other rows differ, as their digests say.
     differing: Vec<Bytes>,
@@ -157,7 +158,8 @@ impl Coordinator {
             let began = Instant::now();
             let was_sound = this.replica.intake().check_sound().is_ok();
             match this.hear_rows(region, &rows, &asking).await {
-                // The others left out what was here when they were asked, and the store has not got it.
+                // The peers omitted the versions that were in memory here, and the store has failed
+                // to keep them.
                 Ok(_) if was_sound && this.replica.intake().check_sound().is_err() => {
                     metrics::READ_QUORUM_FAILURES.increment();
                     Finished::not_done("the store of this node has just failed")
@@ -315,7 +317,8 @@ impl Coordinator {
             (Ok(Ok(())), _) if question.is_unsure(peer) => self.ask_it(question, peer),
             // Nobody else waits for a repair: what it does not reach, a sync will.
             (Ok(Ok(())), _) => question.heard.push(peer),
-            // Many write to these rows, or it lacks some: this node has all that was acknowledged.
+            // The rows are contended, or the peer lacks some. An authoritative node has all
+            // acknowledged writes anyway.
             _ if !repairs && self.terms.is_authoritative_in(region) => question.heard.push(peer),
             _ => drop(self.ask_next(question)),
         }

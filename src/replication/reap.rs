@@ -1,8 +1,9 @@
 //! Deleting what has expired, for all replicas: done by its region's coordinator (see rule 10 (expiry)).
 //!
-//! A deadline that has passed hides a key at once, at every reader. To delete it is more: a node that was cut off from here, or
-//! that slept, may have given the key more time, and told its client so. Therefore others are heard first, until nothing that was
-//! acknowledged can be unknown here. As long as too many of them are away, what has expired stays hidden and keeps its place.
+//! An expired key is hidden from all readers at once. Deleting it takes more care: a node that was
+//! cut off or paused may have acknowledged a longer TTL. So the coordinator first reads from enough
+//! peers to know every acknowledged write. While too many are away, expired keys stay hidden but
+//! stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +41,8 @@ impl Coordinator {
     pub async fn reap(self: &Arc<Self>, skew: Duration) {
         let view = self.view.load_full();
         self.lost_copies.observe(&view);
-        // To a node whose clock is behind the key is still there, and what it was given more time with may be on its way.
+        // A node whose clock is behind still sees the key, and its extension of the TTL may be in
+        // flight.
         let late = if view.is_alone() {
             Duration::ZERO
         } else {
@@ -91,7 +93,8 @@ impl Coordinator {
         let replica = self.replica.clone();
         let expired = blocking(&*self.env, move || replica.expired(region, now, BATCH)).await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
-        // What there is, not what there could be: most looks at a region find a key or two. Clients wait to hear of them.
+        // Charge the throttle for the keys found, not for a full batch: most regions have one or
+        // two, and clients wait for their events.
         self.throttle
             .take_rows(Work::CatchUp, expired.len(), 0)
             .await;
@@ -106,7 +109,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Takes in what others know of keys that have expired here; says whether that is all that was acknowledged to anybody.
+    /// Merges the peers' versions of keys that have expired here. Returns whether this node now
+    /// knows all acknowledged writes to them.
     async fn hear_of(
         self: &Arc<Self>,
         view: &ClusterView,

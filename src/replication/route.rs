@@ -213,7 +213,7 @@ impl Coordinator {
             ..task.quorum
         };
         let writes = task.spec.flags.has(Flags::WRITE);
-        // As long as it takes to claim, to hear and to be acknowledged there.
+        // Allow the coordinator time to claim a term, read from its peers and reach a quorum.
         let time_limit = self.timeout + self.timeout_for(&task.args);
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
@@ -251,7 +251,7 @@ impl Coordinator {
                 Ok(Ok(Response::Named(replies))) => {
                     return Ok(self.long_replies.named_at(node, replies).await);
                 }
-                // It has done nothing, and another may.
+                // The node refused without any effect, so the next one may be tried.
                 Ok(Ok(Response::Refused(why))) => refused = Some(why),
                 Ok(Err(CallError::NotSent)) => {}
                 Ok(Ok(_)) if writes => {

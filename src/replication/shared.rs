@@ -17,7 +17,7 @@ use crate::env::Env;
 use crate::replica::Replica;
 use crate::storage::Ticket;
 
-/// What the slowest network and disk that one should run on carry: 10 MB a second.
+/// The throughput assumed of the slowest supported network and disk: 10 MB a second.
 const LEAST_BYTES_PER_MICRO: u64 = 10;
 
 /// The state that every part of the coordinator may use. It refers to none of them.

@@ -1,8 +1,8 @@
 //! One request explained: what became of a command, step by step, with the time of each.
 //!
-//! A trace belongs to the task that a command runs in, so that nobody on its way has to hand it on; where none is kept a
-//! step costs a look at the thread's own memory. A coordinator on another node keeps its own, which comes back with its
-//! reply. Deliberately absent: what happens behind the reply.
+//! A trace is local to the command's task, so no function has to pass it on. Without a trace, a
+//! step costs one thread-local read. A remote coordinator keeps its own trace, and returns it with
+//! the reply. Deliberately absent: steps after the reply.
 //!
 //! Requests have no `tracing` spans: those would cost every request, and record the same steps twice.
 
@@ -22,7 +22,7 @@ tokio::task_local! {
     static TRACE: Trace;
 }
 
-/// A trace that is being kept. All clones are one.
+/// A trace in progress. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Trace(Arc<Timeline>);
 
@@ -41,7 +41,7 @@ pub(super) enum Step {
     Coordinates(Partition),
     /// It sends the command on to the coordinator.
     SendsOn(NodeId),
-    /// That one did something, and when, on this node's clock.
+    /// A step of the remote coordinator, with its time on this node's clock.
     Elsewhere(TracedStep),
     /// An owner is not there to be asked or told.
     Away(NodeId),
@@ -184,7 +184,8 @@ impl Coordinator {
     pub(super) fn unfold(&self, reply: Reply) -> Reply {
         let (reply, steps) = unfold(reply);
         let _ = TRACE.try_with(|trace| {
-            // It began while the request was under way: half of what is left over is taken for the way there.
+            // Estimate when the peer began: half of the unaccounted time is taken for the request's
+            // way there.
             let now = trace.0.began.elapsed().as_micros() as u64;
             let last = steps.last().map_or(0, |step| step.at_us);
             let sent = trace.0.steps.lock().iter().rev().find_map(|(at, step)| {

@@ -48,11 +48,12 @@ impl Coordinator {
         }
     }
 
-    /// How many nodes that sit, all of them counted once, say by `limit` that they have `dot`.
+    /// How many distinct nodes in the region's replica slots confirm by `limit` that they have
+    /// `dot`.
     async fn count_with(&self, region: Region, dot: Dot, synced: bool, limit: Instant) -> usize {
         let (nodes, me) = {
             let view = self.view.load();
-            // While owners change, one of them may sit for another as well.
+            // During a layout change one node may fill two replica slots.
             let nodes: BTreeSet<NodeId> = view
                 .replica_slots(region)
                 .iter()

@@ -1,5 +1,4 @@
-//! The keys of a backup, written anew as if a client typed them: whatever deleted them since does
-//! not know of these writes.
+//! Restores the keys of a backup as new writes, which deletions since the backup do not cover.
 //!
 //! Nodes write their files at different moments, and none has to have all that was acknowledged. So the files of all nodes are read
 //! beside each other, wherever they lie. They are sorted alike, by region and row, so that few rows are in memory; of a row a
@@ -37,7 +36,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Files {
     files: Vec<FileOf>,
     partitions: Option<Partitions>,
-    /// Where all of them are.
+    /// The region that all files are positioned in.
     region: Option<Region>,
     hiding: Hiding,
     /// The first row of the next key.

@@ -18,7 +18,7 @@ const PAGE_BYTES: usize = 256 << 10;
 
 /// What a frame says.
 pub(super) enum Frame {
-    /// The first: where all of it is from.
+    /// The first frame: the origin of the file.
     Origin {
         cluster: ClusterId,
         partitions: Partitions,

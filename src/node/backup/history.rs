@@ -81,7 +81,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Which regions here have what lay in one there: as many as there are more partitions.
+    /// Opens the local regions for one region of the backup: several if this cluster has more
+    /// partitions.
     fn open_restored(
         &self,
         theirs: Partitions,

@@ -20,7 +20,7 @@ use crate::replica::cache::row_cache::without_hidden;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
 use crate::ring::slot::Token;
 
-/// Head rows on their way, other rows, and what of that came or went.
+/// The updates of head rows, the other rows, and which rows were added or removed.
 type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 impl Replica {

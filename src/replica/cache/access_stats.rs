@@ -134,7 +134,8 @@ impl AccessStats {
         }
     }
 
-    /// The more often a key was used, the less another use says; and the less likely is another key to take its place.
+    /// Counts one use. The higher a key's counter, the less likely it grows, and the less likely
+    /// another key evicts it.
     fn counted_on(&self, old: Place, tag: u32, at: u32) -> Place {
         let counter = old.counter_at(at);
         let steps = u64::from(counter.saturating_sub(INITIAL)).saturating_mul(STEEPNESS);

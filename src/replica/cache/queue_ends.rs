@@ -3,9 +3,9 @@
 //! Caches the rows at the ends of collections, so that a pop neither searches the store nor skips
 //! over rows popped earlier.
 //!
-//! The rows of a queue go where the next ones are looked for, and a store that is read in order has to pass all that it was
-//! told is gone until it has tidied up. So the rows next to an end are remembered, all there are from it on up to some place,
-//! and kept right wherever rows change. When they run out the next ones are read from that place on.
+//! A queue deletes rows exactly where the next read starts, and an ordered scan must skip the
+//! store's deletion markers until they are compacted. So an unbroken run of rows at each end is
+//! cached, and updated with every change. When it is used up, reading continues at its inner bound.
 //!
 //! In memory only, of collections from which something was removed, and of those the ones used last. Losing them, or
 //! beginning without, costs one longer read.
@@ -57,8 +57,8 @@ struct BothEnds {
 pub struct CachedEnd {
     side: QueueEnd,
     rows: VecDeque<Bytes>,
-    /// Where others may begin, that one included; for the last end, the first row behind them. None when there are no
-    /// others.
+    /// The inclusive bound at which uncached rows may begin; for the last end, their exclusive
+    /// upper bound. `None` if all rows are cached.
     rest: Option<Bytes>,
     /// Where the order ends on the other side.
     far: Bytes,
@@ -147,7 +147,7 @@ impl QueueEndCache {
     }
 }
 
-/// Whether rows that begin so are taken from an end: others are found by their names.
+/// Whether rows with this prefix are consumed from an end, as opposed to looked up by name.
 fn is_eaten(kin: &[u8]) -> bool {
     let tag = kin.last().copied().and_then(Tag::of);
     tag.is_some_and(|tag| [Kind::List.tag(), Kind::Stream.tag(), Tag::ZSET_INDEX].contains(&tag))
@@ -231,7 +231,8 @@ impl CachedEnd {
         first.or_else(|| self.rest.clone())
     }
 
-    /// Takes in what was read, and where others may begin. What the keys are parts of stays in memory with them.
+    /// Adds rows that were read, and the new bound of the uncached ones. The row keys keep their
+    /// underlying buffers alive.
     pub fn extend(&mut self, rows: impl IntoIterator<Item = Bytes>, rest: Option<Bytes>) {
         self.rows.extend(rows);
         self.rest = rest;

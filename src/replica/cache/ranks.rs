@@ -1,9 +1,9 @@
 //! Counts over chunks of a key's rows, so that a place in the order of a large collection is found without a walk of the
 //! whole: a sum of counts, those of groups of chunks and those of one group's chunks, and a walk within one chunk.
 //!
-//! Kept in memory, for large collections that were asked by rank, from the first time on; the apply path keeps them right. That
-//! first time all rows are counted, if need be in turns between which the region's lock is let go.
-//! Losing them costs a walk, so that whatever is not simple forgets them.
+//! The counts are built in memory when a large collection is first asked by rank, and the apply
+//! path maintains them. The first count may take several turns, between which the region's lock is
+//! released. Losing the counts costs only a walk, so complicated changes just drop them.
 //!
 //! An answer reads at most 64 rows and adds at most 512 counts, plus one per 18,000 rows. A write (LSET,
 //! ZREMRANGEBYRANK) keeps the lock for all of the first count. Storing the counts would cost every write another row.
@@ -54,7 +54,7 @@ impl Ranks {
         std::mem::take(&mut self.stopped)
     }
 
-    /// How many rows stand before `row` among its kin.
+    /// The rank of `row` in its order.
     pub fn rank(&mut self, row_source: &mut impl RowSource, row: &Bytes) -> Result<u64, Fault> {
         let Some((first, end)) = RowKey::kin_of(row) else {
             return Ok(0);
@@ -67,7 +67,7 @@ impl Ranks {
         Ok(rank)
     }
 
-    /// The row that has so many before it, of the kin of `kin`.
+    /// The row at a rank, in the order to which `kin` belongs.
     pub fn at_rank(
         &mut self,
         row_source: &mut impl RowSource,
@@ -93,7 +93,7 @@ impl Ranks {
         self.asked += 1;
         if !self.known.contains_key(&first) {
             self.make_room();
-            // A copy: what it is a part of may be large.
+            // Copy the key: a slice could keep a large buffer alive.
             let first = Bytes::copy_from_slice(&first);
             self.known.insert(
                 first.clone(),
@@ -202,7 +202,7 @@ struct Group {
 /// Rows that stand together.
 #[derive(Debug, Clone)]
 struct Chunk {
-    /// No row of it lies before this, and none of the chunk before it behind.
+    /// The chunk's lower bound, which separates it from the previous chunk.
     first: Bytes,
     rows: u32,
 }
@@ -282,8 +282,8 @@ impl Chunks {
         )
     }
 
-    /// From where the chunk goes of the row that has `rank` others before it, and how many of those that has itself; none if
-    /// there are not so many rows.
+    /// The lower bound of the chunk that holds the row at `rank`, and the row's rank within it;
+    /// `None` if there are too few rows.
     fn holding(&self, rank: u64) -> Option<(Bytes, u64)> {
         let mut left = rank;
         let group = self
@@ -371,7 +371,7 @@ impl Chunks {
     }
 }
 
-/// Whether something with so many rows has the one that `left` others stand before; if not, `left` is what remains behind it.
+/// Whether rank `left` falls within the next `rows` rows. If not, subtracts them from `left`.
 fn passes(left: &mut u64, rows: u64) -> bool {
     let has = *left < rows;
     *left -= if has { 0 } else { rows };
@@ -386,7 +386,7 @@ fn counted(
     to: &Bytes,
     most: u64,
 ) -> Result<(Vec<Chunk>, Option<Bytes>), Fault> {
-    // Copies: what these are parts of may be large.
+    // Copy the keys: slices could keep large buffers alive.
     let chunk = |first: &Bytes, rows| Chunk {
         first: Bytes::copy_from_slice(first),
         rows,

@@ -69,7 +69,7 @@ pub struct RowCache {
     stream_block: AtomicU64,
 }
 
-/// A part of the cache, on lines of memory of its own.
+/// A shard of the cache, aligned to its own CPU cache lines.
 #[repr(align(128))]
 struct Shard(RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>);
 
@@ -99,7 +99,7 @@ impl Weighter<u128, Entry> for CellWeight {
 const ENTRY_BYTES: u64 = 140;
 const VERSION_BYTES: u64 = 120;
 
-/// Hashes of hashes: half of it will do.
+/// A hasher for keys that are hashes already: it takes half of their bits.
 #[derive(Debug, Clone, Copy, Default)]
 struct Folded;
 
@@ -388,7 +388,7 @@ impl RowSource for RegionRows<'_> {
         } else {
             QueueEnd::First
         };
-        // After a failure more is remembered than may be told.
+        // After a failed commit the cache may hold uncommitted rows, which must not be served.
         let known = !self.cache.committer.has_failed();
         let Some(row) = known
             .then(|| self.state.queue_ends.borrow_mut().outermost(side, kin))
@@ -449,7 +449,8 @@ impl RowSource for RegionRows<'_> {
 }
 
 impl RegionRows<'_> {
-    /// Whether counts are kept of the rows that are kin to this one. After a failure they know more than may be told.
+    /// Whether rank counts are used for this row's collection. Never after a failed commit: they
+    /// may include uncommitted rows.
     fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
         let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
             return Ok(false);
@@ -467,7 +468,7 @@ impl RegionRows<'_> {
                 .is_some_and(|summary| summary.under != self.state.under)
     }
 
-    /// The head with facts that go by the region's clear.
+    /// The head row, with a key summary that reflects the region's clear.
     fn with_sound_facts(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
         let (Some(clear), Some(summary)) = (&self.state.clear, head.summary()) else {
             return Ok(head);

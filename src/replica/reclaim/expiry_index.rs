@@ -1,6 +1,6 @@
 //! The expiry index.
 //!
-//! When the keys of a region end, in order: what is due is found without a look at what is not.
+//! Orders a region's keys by deadline, so that expired keys are found without a scan.
 //!
 //! An entry is a time and a token, 16 bytes and about 30 with what the map takes, only for keys that have an end; made anew
 //! when the region is opened, kept by the apply path. Names are not in it: a token leads to its row in the store as quickly
@@ -22,7 +22,7 @@ pub struct ExpiryIndex {
     sum: ExpirySum,
 }
 
-/// How many keys end, and the sum of when they do, from which follows the mean.
+/// The number of expiring keys and the sum of their deadlines, for the mean TTL.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct ExpirySum {
     /// Keys.
@@ -32,7 +32,8 @@ pub struct ExpirySum {
 }
 
 impl ExpiryIndex {
-    /// A row of `token` ended with `before` and ends with `after`, in milliseconds since the epoch.
+    /// Moves the deadline of a row of `token` from `before` to `after`, in milliseconds since the
+    /// epoch.
     pub fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
         if before == after {
             return;
@@ -54,12 +55,12 @@ impl ExpiryIndex {
         }
     }
 
-    /// All of them together.
+    /// The number and sum of all deadlines.
     pub fn sum(&self) -> ExpirySum {
         self.sum
     }
 
-    /// When the first of them ends.
+    /// The earliest deadline.
     pub fn first(&self) -> Option<u64> {
         self.keys.first_key_value().map(|((end, _), _)| *end)
     }
@@ -75,8 +76,8 @@ impl ExpiryIndex {
     }
 }
 
-/// With which millisecond the key of a head row ends, or the first of its elements that end by themselves; none if it is
-/// not there, or stays for ever.
+/// The deadline of a head row's key, or of its first expiring element; `None` if the key is absent
+/// or never expires.
 pub fn end_of(row: &Cell) -> Option<u64> {
     end_of_text(row)
         .into_iter()
@@ -87,7 +88,8 @@ pub fn end_of(row: &Cell) -> Option<u64> {
         .min()
 }
 
-/// What was written after the end of its key is never hidden: such a collection stays, and what is hidden of it.
+/// The deadline of a key's collections. Writes after a deadline are never hidden, so a collection
+/// with such writes stays, together with its hidden rows.
 fn end_of_collections(row: &Cell, summary: &KeySummary) -> Option<u64> {
     let there = || summary.parts.iter().filter(|part| part.is_there());
     let whole = of_whole(row.versions())

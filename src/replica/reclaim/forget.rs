@@ -104,7 +104,8 @@ impl Replica {
             .intake
             .submit(removed.chain([record]), &cancel_notes(region))?;
         *state = after;
-        // Not taken out: until the store has let go of them it would be asked.
+        // Cache the rows as blank instead of evicting them: a miss would find them in the store
+        // until the deletion is committed.
         for row in rows {
             self.row_cache.put(&row, Arc::default(), ticket);
             state.note_row(row, &Arc::default(), ticket, self.committer.committed());

@@ -217,7 +217,7 @@ impl Replica {
         let Some(mut state) = self.regions.existing(region) else {
             return Vec::new();
         };
-        // What a clear of the region took is nobody's business any more.
+        // Keys that a clear of the region removed need no more cleanup.
         let left = |head: &Bytes| {
             let cell = self.rows(&state).head(head);
             cell.map_or(true, |cell| cell.is_ended())
@@ -278,7 +278,8 @@ impl Replica {
             .and_then(|summary| summary.hidden.clone()))
     }
 
-    /// All that `hidden` names has been taken out of the store; if more is hidden meanwhile, that stays to be done.
+    /// Records that the versions in `hidden` were purged from the store. Versions hidden since then
+    /// remain to be purged.
     pub fn purged_key(&self, region: Region, head: &Bytes, hidden: &Clock) -> Result<(), Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let Some(mut state) = self.regions.existing(region) else {

@@ -128,7 +128,8 @@ impl Replica {
         if !state.clock.covers(&peer.clock) {
             state.learn();
             let news = peer.clock.without(&state.clock);
-            // Other pulls may find at their peers what is gone by this one's word.
+            // Other pulls may still find versions at their peers that this join marks as
+            // superseded.
             state.syncs_in_flight.note_gone(&news);
             state.clock.join(&peer.clock);
         }

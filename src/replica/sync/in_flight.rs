@@ -2,10 +2,10 @@
 //!
 //! Tracks the versions that arrive from third nodes while a region is pulled from a peer.
 //!
-//! A pull ends with joining what the peer knew when it began (see rule 1 (clock join)): every row was compared, so
-//! whatever the peer had seen and does not hold is gone here, too. But a former owner that gives back what it has, or a
-//! hint, may bring a version after its row was compared. If the peer had seen that, and it was replaced since, it would
-//! stay here from then on as if it were wanted. So its row is noted, and compared once more before anything is joined.
+//! A pull ends by joining the clock that the peer had when it began (see rule 1 (clock join)).
+//! Every row was compared, so versions that the peer had superseded are gone here too. But a
+//! handoff or a hint may deliver such a version after its row was compared, and after the join it
+//! would stay for good. So that row is noted, and compared again before the join.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::region_snapshot::Snapshot;
 use crate::causality::{Clock, Dot};
 
-/// Rows that are noted for one pull. Where there are more it is begun anew: what came is no difference any more then.
+/// Most rows noted for one pull. Beyond that the pull starts over.
 const MOST: usize = 1_000;
 
 /// The pulls of a region that are under way.
@@ -25,7 +25,7 @@ pub struct SyncsInFlight(Vec<Pull>);
 #[derive(Debug)]
 pub(super) struct Pull {
     pub peer: Arc<Snapshot>,
-    /// What was seen here when it began.
+    /// The region's clock when the pull began.
     pub had: Clock,
     /// What was replaced, removed or hidden here since.
     pub gone: Clock,
@@ -93,8 +93,8 @@ impl SyncsInFlight {
         self.0.is_empty()
     }
 
-    /// Notes a row that gets versions which were not here. `by` is the clock of the peer that they are pulled from, if they
-    /// are: the very one, since that is how a pull is told from another.
+    /// Notes a row that gains new versions. If they come from a pull, `by` is that peer's clock:
+    /// the same object, since pulls are told apart by its address.
     pub fn note(&mut self, row: &Bytes, dots: &[Dot], by: Option<&Clock>) {
         for Pull { peer, doubtful, .. } in &mut self.0 {
             let is_its_own = by.is_some_and(|by| std::ptr::eq(by, &peer.clock));

@@ -1,10 +1,10 @@
-//! Whether a pull has brought all that it was to bring: looked at before the peer's clock is
-//! joined, since what that clock contains and is not here counts as deleted from then on, on all
-//! replicas.
+//! Verifies that a pull missed no rows before the peer's clock is joined. After the join, a version
+//! that is in that clock but not here counts as deleted, on all replicas.
 //!
-//! What differs is found by comparing [key ranges](super::range_digests); this does not go by what that came to. A version that the
-//! peer had seen when the pull began, and still holds, must be here, in the same row, unless it was replaced here meanwhile. Leaves
-//! of the Merkle tree that are now as they were at the peer have all of them; in the others, mostly few, the peer names them.
+//! The check is independent of the comparison by [key ranges](super::range_digests). Each version
+//! that the peer had seen when the pull began, and still holds, must be in the same row here unless
+//! it was superseded here meanwhile. Merkle leaves that now equal the peer's pass. For the others,
+//! usually few, the peer lists its versions.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -72,7 +72,7 @@ impl Pulling {
         .unwrap_or_default()
     }
 
-    /// Of rows that the peer holds, those of which something due is not here, although nobody is known to have replaced it.
+    /// The peer's rows with a due version that is missing here and not known to be superseded.
     pub fn missing(&self, held: &DueRows) -> Result<Vec<Bytes>, Fault> {
         let mut missing = Vec::new();
         for (row, dots) in held {
@@ -80,7 +80,7 @@ impl Pulling {
                 missing.push(row.clone());
             }
         }
-        // Where the store has failed meanwhile, rows were looked at that it has not got.
+        // If the store has failed meanwhile, the check may have seen uncommitted rows.
         self.replica.intake.check_sound()?;
         Ok(missing)
     }

@@ -23,14 +23,15 @@ use crate::model::{Fault, RowKey};
 use crate::replica::region::{row_hash, tokens_of_leaf};
 use crate::replica::{Replica, Snapshot};
 
-/// Most rows of a key range that are named one by one. Tests have few rows, and are to come to everything.
+/// Most rows of a key range that are listed individually. Small in tests, so that few rows reach
+/// every path.
 const FEW: usize = if cfg!(test) { 4 } else { 32 };
 /// Most key ranges that a longer one is cut into.
 const CUTS: usize = if cfg!(test) { 2 } else { 8 };
 /// Rows that are read for one key range, at most: those of a longer one are for further questions. It takes some tens of
 /// milliseconds.
 const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
-/// Bytes that a question may take here, names of rows among them; it is a fraction of that on its way.
+/// Most bytes of a request in memory, row keys included. On the wire it is much smaller.
 const SAID: usize = 64 << 10;
 /// Rows that are merged with nothing at once, at most.
 const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
@@ -49,16 +50,16 @@ pub struct KeyRange {
 pub enum RangeContents {
     /// The hash of each.
     Rows(Vec<u128>),
-    /// They are so many, and this is the exclusive or of their hashes.
+    /// The number of rows, and the exclusive or of their hashes.
     Digest(u64, u128),
 }
 
 /// A key range, and what the side that asks has there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Described {
-    /// Which.
+    /// The range.
     pub key_range: KeyRange,
-    /// What is there.
+    /// The asking side's rows in it.
     pub said: RangeContents,
 }
 
@@ -91,7 +92,7 @@ pub struct RangeFindings {
     pub differing: Vec<u32>,
     /// Digested key ranges in which the peer has no rows, by their index in the request.
     pub empty: Vec<u32>,
-    /// What the page came to, if not to the end: of all behind it nothing was said.
+    /// Where the page ended, if it is incomplete. The findings say nothing about later rows.
     pub reached: Option<PageEnd>,
     /// The region's incarnation after all that was read: rows of another one than the sync began with say nothing, nor do
     /// those that are missing.
@@ -99,10 +100,10 @@ pub struct RangeFindings {
 }
 
 impl RangeFindings {
-    /// Adapts the findings for an older peer that concludes from the row which a page ended before
-    /// that all in front of it was compared. One that has not asked in order would take for equal,
-    /// and in the end for gone, what the page did not come to: it is told that the region is
-    /// another one now, and so begins anew, without the rows that it has got meanwhile.
+    /// Adapts the findings for an older peer, which assumes that all rows before the page's end
+    /// were compared. If its ranges were not ascending, it would take uncompared rows for equal,
+    /// and finally for deleted. So it is told of another incarnation and starts over, with the rows
+    /// that it has received no longer differing.
     pub fn by_row(mut self, asked: &[Described]) -> RangeFindings {
         let in_order = asked.is_sorted_by(|one, next| one.key_range.to <= next.key_range.from);
         if let Some(reached) = &mut self.reached {
@@ -127,7 +128,7 @@ impl RangeFindings {
 pub enum Next {
     /// To ask the peer about these key ranges, ascending, and to let [`Comparison::hear`] the answer.
     Ask(Vec<Described>),
-    /// To merge these rows with nothing: the peer has seen something of them, and has none.
+    /// Merge these rows with empty cells: the peer has seen versions of them, and holds none.
     Merge(LeafRows),
     /// Nothing: all is compared.
     Done,
@@ -330,7 +331,7 @@ impl Comparison {
             .filter(|(at, row)| is_said(*at, row))
             .map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
-        // A row that it has otherwise is lacking and sent.
+        // A row that differs at the peer is both listed as lacking and sent.
         rows.extend(found.rows);
         let (differing, empty): (BTreeSet<u32>, BTreeSet<u32>) = (
             found.differing.into_iter().collect(),

@@ -21,10 +21,10 @@ use crate::peer::Awaited;
 /// A waiting client: a node, and the number that it gave the client's waiting.
 pub type WaiterId = (NodeId, u64);
 
-/// What is waited for: a key, and the kind that it must hold; none for whatever becomes of it.
+/// The awaited key, and the type that it must hold; `None` if any change wakes the client.
 pub type Wanted = (Db, Bytes, Option<Kind>);
 
-/// What stands for all keys of a client that waits, where a turn names one of them.
+/// The key index of a turn that applies to all of a client's keys.
 pub const ALL: u64 = u64::MAX;
 
 /// All queues of a node.
@@ -33,7 +33,7 @@ pub struct Queues {
     state: Mutex<State>,
     /// Nearly always nobody waits, and then a write pays one load.
     any: AtomicBool,
-    /// Rung when others may coordinate some keys than before.
+    /// Notified when keys may have changed coordinator.
     pub(in crate::replication) moved: Notify,
 }
 
@@ -51,7 +51,7 @@ struct Queue {
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// Held by the task that gives turns.
     serving: Arc<tokio::sync::Mutex<()>>,
-    /// The key has changed since that began.
+    /// Whether the key has changed since turns were last given.
     stirred: bool,
     /// What the key was like when turns were given last; none if that never was.
     seen: Option<Bytes>,
@@ -65,23 +65,22 @@ pub struct Waiter {
     keys: Vec<Bytes>,
     kind: Option<Kind>,
     turn: Mutex<Turn>,
-    /// Rung when it has used its turn.
+    /// Notified when the client has used its turn.
     back: Notify,
 }
 
 enum Turn {
-    /// It waits for it.
+    /// The client waits for its turn.
     Awaited(oneshot::Sender<u64>),
-    /// It has it, and looks.
+    /// The client has its turn, and is retrying its command.
     Taken,
-    /// It has one, and the next has come meanwhile: that of this key.
+    /// The client has a turn, and is owed another for the key with this index.
     Owed(u64),
 }
 
 impl Queues {
-    /// Gives a client a place in the queues of its keys, or has it wait on at the one it has. What
-    /// is answered says whose turn has come, as the number of a key among those that were named;
-    /// nothing when the place is lost.
+    /// Queues a client for its keys, or lets it wait again at its old place. The receiver yields
+    /// the index of the key whose turn has come, or closes if the place is lost.
     pub fn enter(&self, who: WaiterId, awaited: Awaited) -> oneshot::Receiver<u64> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -97,7 +96,7 @@ impl Queues {
             ..
         } = awaited;
         state.last += 1;
-        // It has lost its place, and with it perhaps its turn: it had better look.
+        // A client that lost its place may have missed a turn, so it retries at once.
         let turn = if again {
             tell(sender, ALL)
         } else {
@@ -182,7 +181,8 @@ impl Queues {
             .collect()
     }
 
-    /// How many keys are waited for, and how many of them also for their going.
+    /// How many keys have blocked clients, and how many of those have a client that also wakes on
+    /// deletion.
     pub fn key_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
         let keys: BTreeSet<(Db, &Bytes)> =
@@ -200,7 +200,7 @@ impl Queues {
         self.state.lock().waiters.keys().copied().collect()
     }
 
-    /// A key has changed; answers what is to be held while turns are given for it.
+    /// Marks a key as changed. Returns the lock to hold while giving turns for it.
     pub(super) fn stir(&self, wanted: &Wanted) -> Option<Arc<tokio::sync::Mutex<()>>> {
         let mut state = self.state.lock();
         let queue = state.queues.get_mut(wanted)?;

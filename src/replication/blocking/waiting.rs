@@ -9,9 +9,9 @@
 //! nothing ── Await ────────────────────▶ it waits on at its place
 //! ```
 //!
-//! **To wait is only to wait.** What there is, is taken by an ordinary command with all that holds
-//! of it: nothing is taken for a client who has left or was not reached, and no coordinator that
-//! died can have taken it silently.
+//! **Waiting consumes nothing.** Data is taken only by an ordinary command, with its usual
+//! guarantees. So nothing is popped for a client that has left or is unreachable, and a dying
+//! coordinator cannot lose an element silently.
 //!
 //! A lost turn heals: a client whose coordinator dies or changes takes a place at the new one and
 //! looks; a client that does not come back from its turn loses its place, and looks at once when it
@@ -120,7 +120,8 @@ impl Waiters {
         })
     }
 
-    /// Keys in which a write may leave something for others: what it takes from itself it does not.
+    /// The keys to which a write may add data for blocked clients: all but those that it waits for
+    /// itself.
     fn fed_by(&self, task: &Task) -> Vec<Bytes> {
         let call = Call {
             spec: task.spec,
@@ -293,8 +294,8 @@ impl Waiters {
         })
     }
 
-    /// At which node clients wait for keys of a region: where they are coordinated, or, if this node does not reach that one,
-    /// where changes of it are seen.
+    /// The node that queues clients for a region: its coordinator or, if that is unreachable from
+    /// here, a node that sees the region's changes.
     fn queue_of(&self, view: &ClusterView, region: Region) -> NodeId {
         view.coordinator(region.partition)
             .map_or(view.me, |node| view.way_to(node))
@@ -389,11 +390,11 @@ impl Places {
 
 /// Why a client goes on waiting, or does not.
 enum Looked {
-    /// With this it is answered.
+    /// The command has a reply for the client.
     Found(Finished),
     /// There was nothing.
     Nothing,
-    /// Nobody could look.
+    /// No node could run the command.
     Unreached,
 }
 
@@ -415,7 +416,8 @@ pub fn is_nothing(reply: &Reply) -> bool {
     matches!(reply, Reply::Nil | Reply::NilArray | Reply::NotYet(_))
 }
 
-/// What a command that has found nothing asks for from then on: `now` is the moment at which it looked first.
+/// The command to retry after an empty first attempt, with time-dependent arguments such as `$`
+/// fixed to that attempt.
 pub fn from_then_on(task: Task, reply: Reply) -> Task {
     match reply {
         Reply::NotYet(args) => Task {
@@ -426,8 +428,9 @@ pub fn from_then_on(task: Task, reply: Reply) -> Task {
     }
 }
 
-/// Has a command wait that has found nothing, until it has something or `ended` resolves; that is never looked at while
-/// something may be on its way to the client. `current` is this node's coordinator, which may become another one.
+/// Blocks a command that found nothing, until it finds data or `ended` resolves. `ended` is not
+/// polled while data may be on its way to the client. `current` yields this node's coordinator,
+/// which may be replaced.
 pub async fn wait<E>(
     current: impl Fn() -> Arc<Coordinator>,
     task: Task,
@@ -442,7 +445,7 @@ pub async fn wait<E>(
         let coordinator = current();
         let queues = coordinator.waiters.queues.clone();
         let mut places = coordinator.waiters.take_places(&task, waits);
-        // Something may have come before.
+        // Data may have arrived before the client was queued.
         let mut looked = look(coordinator, task.clone()).await;
         loop {
             match looked {

@@ -47,7 +47,8 @@ impl Coordinator {
         Ok(nothing)
     }
 
-    /// LMOVE and kin: taken here first, so that nobody else has it, then put there. If that is refused it goes back.
+    /// `LMOVE` and related commands: pops from the source first, so that no other client gets the
+    /// element, then pushes to the target. If the push is refused, the element is put back.
     pub(super) async fn move_between(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let call = Call {
             spec: task.spec,

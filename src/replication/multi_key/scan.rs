@@ -159,7 +159,7 @@ impl Coordinator {
     ) -> Result<Reply, String> {
         let of = kind.as_deref().map(Kind::named);
         if of == Some(None) {
-            // No key is of a kind that there is not.
+            // No key has an unknown type.
             return Ok(Reply::Array(vec![
                 Reply::bulk("0"),
                 Reply::Array(Vec::new()),
@@ -422,7 +422,7 @@ impl Coordinator {
                     }
                 }
             });
-        // What one node did not do, another has done.
+        // Some nodes may have cleared their regions although another failed.
         let done: Result<(), String> = join_all(asked).await.into_iter().collect();
         Ok(done.map_or_else(|why| Finished::unknown(why).reply, |()| Reply::ok()))
     }
@@ -535,8 +535,8 @@ impl Coordinator {
         Ok(deposed)
     }
 
-    /// Those of regions that are empty here, and held in these terms, of which others do not confirm that nobody coordinates
-    /// them in a later one: what was written there is not known here.
+    /// Of the regions that are empty here, those whose term the other owners do not confirm. A
+    /// later coordinator may have written rows to them that this node lacks.
     async fn not_surely_empty(&self, empty: &[(Region, Term)]) -> Vec<Region> {
         let held = |(region, term): &(Region, Term)| {
             let others = self

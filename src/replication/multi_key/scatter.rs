@@ -11,7 +11,7 @@ use crate::replication::{Coordinator, Finished, Started, Task, arguments, may_ha
 use crate::resp::{Arguments, Reply};
 use crate::storage::Ticket;
 
-/// Where a key of a split command stands: which part has it, and as how-manieth key of that part.
+/// The position of a key in a split command: its part, and its index among that part's keys.
 struct Place {
     part: usize,
     key: usize,
@@ -165,8 +165,8 @@ impl Split {
     }
 }
 
-/// The error that a failed part makes of the whole. Where another part was done, or may have been, a write is not one
-/// that was not done.
+/// The error of the whole command if a part failed. A write is not reported as not done if another
+/// part may have taken effect.
 fn failure(replies: &[Reply], writes: bool) -> Option<Reply> {
     let error = replies.iter().find(|reply| reply.is_error())?;
     if writes && replies.iter().any(may_have_been_done) {

@@ -117,7 +117,7 @@ impl Coordinator {
         let mut last = None;
         let mut exported_elements = Vec::new();
         for (element, counter) in elements.zip(1..) {
-            // Nobody gives such dots: what is pushed later has a place of its own.
+            // No node issues dots of actor 0, so later pushes cannot collide with these positions.
             let position = Position::between(last.as_ref(), None, Dot::new(ActorId(0), counter));
             let image = Image {
                 winner: (element, Deadline::Never),

@@ -159,7 +159,7 @@ impl Coordinator {
         })
     }
 
-    /// SMOVE: there first, then gone here. Not at once.
+    /// `SMOVE`: adds to the target, then removes from the source. Not atomic.
     async fn move_member(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let source = arg(task, 1);
         let target = arg(task, 2);
@@ -437,8 +437,8 @@ impl Coordinator {
         })
     }
 
-    /// PFMERGE: reads all of its keys, the target first, so that the first that is something else is what is refused; then
-    /// has the target note what they have.
+    /// `PFMERGE`: reads all keys, the target first, so that the first key of a wrong type causes
+    /// the error. Then merges their registers into the target.
     async fn merge_counts(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let keys = task.args.get(1..).unwrap_or_default();
         let mut rows = self.gather_rows(task, keys.iter()).await?;

@@ -36,7 +36,7 @@ impl Notified {
 pub(in crate::replication) struct Noted {
     pub events: Vec<Event>,
     pub news: Vec<News>,
-    /// How many keys were written that had ended and had not been taken out yet: nobody else will count them.
+    /// How many expired keys the write replaced before the reaper could delete and count them.
     pub expired: usize,
 }
 

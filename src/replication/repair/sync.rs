@@ -41,13 +41,13 @@ const fn side_by_side(work: Work) -> usize {
 /// What pulling from a peer brought.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
-    /// What came.
+    /// The rows and bytes received.
     pub brought: Brought,
     /// The peer counts in quorums: it held all that it ever acknowledged.
     pub votes: bool,
     /// Partitions of which everything was pulled.
     pub partitions: Vec<Partition>,
-    /// Why it ended before it was through with the others.
+    /// Why the pull ended before the remaining partitions were done.
     pub ended: Option<SyncError>,
 }
 
@@ -114,10 +114,10 @@ impl Syncs {
             .collect()
     }
 
-    /// For what is asked of whole regions: where this node coordinates but is not authoritative, it
-    /// pulls what enough other owners have. One that took over may lack acknowledged writes: a scan
-    /// would not show them, a clear would leave them; for that one it claims a term first. Where
-    /// stand-ins count, any replica that can be reached will do.
+    /// Prepares commands over whole regions. Where this node coordinates but is not authoritative,
+    /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes, and a
+    /// clear would leave them. For a clear (`claims`) it claims a term first. In a sloppy quorum
+    /// any reachable replica will do.
     pub async fn catch_up(&self, regions: &[Region], claims: bool) -> Result<(), String> {
         let strict = regions
             .iter()
@@ -258,7 +258,7 @@ impl Syncs {
         pulled.votes &= votes;
         let mine = self.digests(partitions);
         let view = self.core.view.load_full();
-        // What the peer has of a database that has fewer owners is none of this node's.
+        // Skip regions that this node does not hold, such as those of a database with a lower N.
         let wanted = |region: Region| {
             self.core.replica.knows(region) && (view.holds(region) || also.contains(&region))
         };
@@ -284,7 +284,7 @@ impl Syncs {
                         .position(|at| *at == partition)
                         .map(|place| left.swap_remove(place));
                 }
-                // Nor will it answer for the others.
+                // An unreachable peer will not answer for the remaining regions either.
                 Err(SyncError::Away) => {
                     ended = Err(SyncError::Away);
                     break;
@@ -343,8 +343,9 @@ impl Syncs {
         Ok(changed)
     }
 
-    /// Sees to it that all rows have come, before anything is concluded from those that are not here. What is missing is put back.
-    /// `differed` are the leaves that were not the same when the pull began, with their hashes at the peer.
+    /// Verifies that the pull missed no rows, and restores those that it did, before their absence
+    /// is taken for deletion. `differed` are the leaves that differed when the pull began, with the
+    /// peer's hashes.
     async fn prove(
         &self,
         (peer, region): (NodeId, Region),
@@ -519,7 +520,7 @@ impl Syncs {
         Ok(())
     }
 
-    /// Merges rows of a peer, ascending; those that it lacks as rows of nothing.
+    /// Merges a peer's rows, in ascending order. Rows that the peer lacks come as empty cells.
     pub(super) async fn merge(
         &self,
         (region, work): (Region, Work),
@@ -551,7 +552,7 @@ impl Syncs {
             .collect()
     }
 
-    /// Asks what may be asked twice: once more if the link broke meanwhile.
+    /// Sends an idempotent request, and retries once if the link broke.
     pub(super) async fn ask_peer(
         &self,
         peer: NodeId,

@@ -2,14 +2,15 @@
 //! approaches its limit and grows while there is room. [`Controller`] decides, from what it is given; [`Throttle`] is
 //! the gate at which background work waits, and counts how long commands of clients took.
 //!
-//! The limit is twice what the percentile is while no background work runs. That is known from idle times; work that
-//! goes on for long is held back now and then for the blink of an eye, to listen. Of the latest measurements the middle one
-//! is believed, and it may fall at once but rises only slowly: what work has left behind (compactions, other nodes that are
-//! at it as well) is in them, and two nodes that took each other's load for the normal state would drive each other up.
+//! The limit is twice the baseline ("calm"): the percentile while no background work runs. It is
+//! measured in idle times, and in brief pauses of long-running work ("listening"). The baseline
+//! follows the median of the latest measurements. It falls at once but rises slowly, because
+//! measurements include compactions and other nodes' background work, and two nodes that took each
+//! other's load for normal would drive each other's limits up.
 //!
-//! However slow the foreground is, there is a floor, so that everything ends. And as long as clients do not really suffer, a
-//! quarter of the processors is background work's whatever the limit says: of a machine that idles most commands take so
-//! little that anything at all doubles it.
+//! The slice has a floor, so background work always finishes. Unless clients are badly slowed, it
+//! also gets a quarter of the processors regardless of the limit: on an idle machine, commands are
+//! so fast that any load doubles their latency.
 //!
 //! The slice changes in proportion to the headroom, which converges where halving and adding oscillates. The baseline
 //! is a recent median because a pooled one would take an earlier bulk load for normal. Both ends of a sync ask for
@@ -35,18 +36,19 @@ const READ_COST: usize = 16;
 /// The slice that background work begins with, and the largest, in bytes a second.
 const START: u64 = 4 << 20;
 const MOST: u64 = 1 << 30;
-/// What catch-up may take at least, whatever the foreground says: that waits for it.
+/// The minimum rate of catch-up in bytes a second, regardless of latency, since commands wait for
+/// it.
 const CATCH_UP: u64 = 16 << 20;
-/// How far catch-up may take ahead what repairs would have had: they go on, if slowly.
+/// How far catch-up may borrow from the budget of repairs, so that those still make progress.
 const AHEAD: Duration = Duration::from_secs(1);
-/// What may be taken at once is what comes in so long a time.
+/// The largest burst, as time at the current rate.
 const BURST: Duration = Duration::from_millis(20);
-/// A page of rows costs what comes in this part of a second, within bounds: a command that comes meanwhile waits for all of
-/// a page that is being merged, and a page that costs little is mostly waiting and messages.
+/// A page of rows costs the slice divided by this, within bounds. Commands wait while a page is
+/// merged, but small pages spend most of their time on messages.
 const PAGES_PER_S: u64 = 64;
 const PAGE: (u64, u64) = (16 << 10, 128 << 10);
 
-/// How many times of the foreground are looked at: enough for a percentile that is not mere chance.
+/// How many latency samples are considered: enough for a meaningful percentile.
 const SAMPLE: f32 = 300.0;
 /// With fewer than this, nothing is known of the foreground.
 const TOO_FEW: f32 = 10.0;
@@ -54,13 +56,13 @@ const TOO_FEW: f32 = 10.0;
 const KEEP: f32 = 0.9;
 const PERCENTILE: f32 = 0.99;
 
-/// Times that make one measurement of calm; or what came in so many intervals.
+/// A measurement of the baseline ends after this many samples, or this many intervals.
 const MEASURE: f32 = 150.0;
 const MEASURE_INTERVALS: u32 = 25;
 /// How many measurements are remembered: the one in the middle is believed.
 const MEASUREMENTS: usize = 11;
 
-/// The limit, in terms of the percentile in calm.
+/// The latency limit, as a multiple of the baseline.
 const LIMIT: u32 = 2;
 /// A derived limit is not below this: nobody waits for less.
 const LEAST_LIMIT: Duration = Duration::from_millis(1);
@@ -70,12 +72,13 @@ const MARGIN: f64 = 0.3;
 const CHANGE: (f64, f64) = (0.5, 1.25);
 /// The part of the processors that background work has while clients do not suffer.
 const SHARE: f64 = 0.25;
-/// When they do: their percentile is above this, and so many times what it is in calm.
+/// Clients suffer when their percentile exceeds both this duration and this multiple of the
+/// baseline.
 const SUFFERING: (Duration, u32) = (Duration::from_millis(10), 3);
-/// Seconds of work from which it is known what a processor moves in one.
+/// Seconds of work over which a processor's throughput is estimated.
 const PACED: f64 = 1.0;
 
-/// By how much what is taken for calm rises with a measurement in idleness, and with one in listening.
+/// The largest factor by which one measurement raises the baseline: when idle, and when listening.
 const RISE: (f64, f64) = (1.05, 1.02);
 
 /// Intervals without work before what is measured is calm.
@@ -83,7 +86,7 @@ const SETTLE: u32 = 1;
 /// Intervals of work before it is held back to listen, when it has begun and later; and for how long.
 const WORK: (u32, u32) = (5, 25);
 const LISTEN: u32 = SETTLE + 2;
-/// How often it listens before it is no beginner.
+/// After this many pauses to listen, work switches to the longer period between them.
 const BEGINNER: u32 = 6;
 /// Idle intervals after which work begins anew at [`START`].
 const STALE: u32 = 25;
@@ -138,17 +141,17 @@ impl Default for Rules {
 /// Why the slice is what it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ThrottleReason {
-    /// Nobody asks for any.
+    /// No background work is waiting.
     Idle,
     /// There is room.
     Growing,
     /// The foreground is near its limit, or over it.
     Latency,
-    /// The foreground is over its limit and less is not given, or over none at which clients suffer.
+    /// The slice is at its floor, or at the share that is guaranteed while clients do not suffer.
     Floor,
     /// Held back to see how fast the foreground is without.
     Listening,
-    /// Nothing is held back: it is set so.
+    /// The throttle is turned off.
     Unlimited,
 }
 
@@ -199,7 +202,7 @@ pub struct Controller {
     reason: ThrottleReason,
     /// The latest times of the foreground.
     lately: DecayingWindow,
-    /// What is taken for its percentile in calm.
+    /// The baseline of the percentile.
     calm: Calm,
     /// Intervals in a row that saw no work.
     quiet: u32,
@@ -248,7 +251,8 @@ struct Calm {
 }
 
 impl Calm {
-    /// An interval without work saw these times; what is believed rises by `rise` at most.
+    /// Adds the latencies of an interval without background work. The baseline rises by the factor
+    /// `rise` at most.
     fn learn(&mut self, seen: &BucketCounts, rise: f64) {
         self.times.add(seen);
         self.intervals += 1;
@@ -382,7 +386,7 @@ impl Controller {
             }
             _ => CHANGE.1,
         };
-        // What is not used is not known to be bearable.
+        // An unused slice does not show that clients could bear a larger one.
         let used_up = used as f64 >= self.slice * INTERVAL.as_secs_f64() / 2.0;
         let grown = if used_up {
             self.slice * CHANGE.1
@@ -543,8 +547,8 @@ impl Throttle {
         }
     }
 
-    /// To be held while a piece is read, compared or merged. Repairs do that one at a time, however many wait for others:
-    /// what a piece takes of a processor no slice can take back.
+    /// The permit to hold while a page is read, compared or merged. Repairs take it one at a time,
+    /// because a byte rate cannot limit the CPU of pages that are already running.
     pub async fn permit(&self, work: Work) -> Permit<'_> {
         let turn = match work {
             Work::Repair => Some(self.permit.lock().await),

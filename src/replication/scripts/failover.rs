@@ -7,9 +7,10 @@
 //!                                     └─▶ the runner is gone: runs the script with the replies there were, then goes on
 //! ```
 //!
-//! A script does the same when it is told the same, so the replies lead it to where it was. Only the first of them are
-//! waited for: those that were on their way when the runner ended may be lacking, and a write that the standby does not know of
-//! may have been done. So writes are idempotent, and the standby asks whether anybody has heard of them.
+//! Scripts are deterministic, so replaying the logged replies brings one back to where it stopped.
+//! The runner awaits only the first log message. Later replies may be lost, so a write may have
+//! been done without the standby's knowledge. Writes are therefore idempotent, and the standby asks
+//! whether any node remembers them.
 //!
 //! Deliberately absent: standbys of standbys. A standby that finishes a script makes no failover
 //! log.
@@ -40,8 +41,8 @@ struct Kept {
     replies: BytesMut,
     /// When the runner was last known to run it.
     seen: Instant,
-    /// It was gone, or did not run it any more, when it was last looked at. Once may be too early: what it said last may be
-    /// on its way.
+    /// Whether the last check found the runner gone, or no longer running the script. One check is
+    /// not enough: the runner's last message may be in flight.
     is_orphan: bool,
 }
 
@@ -153,8 +154,8 @@ impl FailoverLogs {
         Reply::ok()
     }
 
-    /// Scripts that ended in the middle, with the replies that their commands had. To be asked now and then: it tells of what
-    /// was so the last time as well.
+    /// Takes the abandoned scripts, with their logged replies. Call it periodically: a script is
+    /// returned once two calls in a row find it abandoned.
     pub async fn take_orphans(&self) -> Vec<(FailoverLog, VecDeque<Reply>)> {
         let mut gone = Vec::new();
         for (number, runner) in self.doubtful() {
@@ -185,7 +186,7 @@ impl FailoverLogs {
             let is_gone = gone.contains(number);
             let was_gone = std::mem::replace(&mut kept.is_orphan, is_gone);
             if was_gone && is_gone {
-                // Later than that nobody would know what was done of it.
+                // After this time, replicas may have forgotten the script's writes.
                 if kept.seen.elapsed() < self.core.timeout * TIMEOUTS {
                     orphans.push((
                         kept.failover_log.clone(),

@@ -217,7 +217,8 @@ impl Libraries {
                 .values()
                 .find(|library| library.program.text == code)
                 .cloned();
-            // What cannot be loaded here has been elsewhere: it is passed over, not forgotten.
+            // A library that fails to load here did load on another node: skip it, but do not
+            // delete it.
             if let Some(library) = same.or_else(|| load(&code).ok().map(Arc::new)) {
                 known.insert(library.name.clone(), library);
             }

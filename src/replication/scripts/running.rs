@@ -40,7 +40,7 @@ pub struct Running {
     /// How many keys it has, the keys, and its other arguments.
     pub given: Vec<Bytes>,
     is_function: bool,
-    /// What it holds; nothing if its commands run by themselves.
+    /// The region that the script has locked; `None` if its commands run separately.
     region: Option<Region>,
     wrote: AtomicBool,
     killed: AtomicBool,
@@ -93,7 +93,8 @@ impl Running {
         self.began.elapsed()
     }
 
-    /// Others may have missed it when it stepped aside: it does so again, ever more seldom.
+    /// Hands the thread's other tasks back to the runtime. This is repeated at growing intervals,
+    /// since other threads may miss it.
     fn go_slow(&self, ran_ms: u64) {
         if !self.slow.swap(true, Ordering::Relaxed) {
             self.all.slow.fetch_add(1, Ordering::Relaxed);

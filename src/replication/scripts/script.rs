@@ -64,13 +64,13 @@ pub(in crate::replication) fn named(args: &[Bytes]) -> Option<&'static Spec> {
         .map(|_| spec)
 }
 
-/// Scripts are named by so many.
+/// The length of a script's SHA-1 in hex digits.
 const SHA_DIGITS: usize = 40;
 
 /// Bytes of scripts that a node keeps in memory.
 const KNOWN: u64 = 64 * 1024 * 1024;
 
-/// That of the cluster's own database.
+/// The quorum of the cluster's own database.
 pub(super) const OWN_QUORUM: Quorum = Quorum {
     read: Some(2),
     write: Some(2),
@@ -148,7 +148,7 @@ impl Scripts {
     }
 }
 
-/// Nobody looks after it.
+/// An overseer that never stops a script.
 struct Unwatched;
 
 impl Overseer for Unwatched {

@@ -3,8 +3,9 @@
 //! has all of it or nothing, whichever node dies meanwhile; and it is forwarded, claimed for,
 //! acknowledged and thought over again as any write is.
 //!
-//! What was watched is compared inside the same draft. A watched key is what its versions' dots are: any change gives it
-//! other ones, also one of its time to live; so does its end. One that was absent, and is again, has not changed.
+//! Watched keys are compared inside the same draft, by the dots of their versions. Any change
+//! alters the result, including a new TTL or expiry. A key that was absent and is absent again
+//! counts as unchanged.
 //!
 //! What a sync or a read repairs travels by rows: a replica that missed a transaction's delta may have parts of it for a
 //! moment, but no coordinator that is authoritative evaluates on such.

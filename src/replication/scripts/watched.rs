@@ -1,11 +1,10 @@
-//! Watched keys to which something was done that changed nothing.
+//! Keeps `WATCH` from failing on writes that change nothing visible.
 //!
-//! A member that is added where it is already gets another dot all the same, so that a client that
-//! removes it elsewhere at that moment does not take it. What a stream's groups are given is in
-//! rows of the stream. WATCH knows a key again by the dots of its rows, and would take it for
-//! changed, where Redis does not. So the coordinator keeps, of keys that were watched lately, by
-//! what their digests differ from what they would be without such writes. Where another node takes
-//! over, or the key was watched too long ago, that is forgotten, and the key has changed.
+//! Adding an existing member gives it a new dot, so that it survives a concurrent removal, and
+//! deliveries to a group write rows of the stream. `WATCH` compares dots, so it would see a change
+//! where Redis sees none. For recently watched keys the coordinator therefore keeps a correction
+//! that cancels such writes in the digest. After a failover, or too long after the `WATCH`, the
+//! correction is lost and the key counts as changed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

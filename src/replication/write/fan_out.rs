@@ -31,7 +31,7 @@ use crate::replication::quorum::Need;
 use crate::replication::trace::{self, Step};
 use crate::storage::Ticket;
 
-/// Nodes, few.
+/// A short list of nodes.
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
 /// What a replica slot said.
@@ -42,8 +42,8 @@ type Said = (ReplicaSlot, Result<Response, CallError>);
 pub(in crate::replication) struct Under {
     /// The coordinator's term, if it holds one.
     pub term: Option<Term>,
-    /// Whether stand-ins are to look for what a conditional command had not seen. They hold what they were given to keep,
-    /// which often was replaced since: where they do not count nobody asks them, and where they do they are asked once.
+    /// Whether stand-ins check a conditional delta for conflicts. Their rows are often stale, so
+    /// they never check in a strict quorum, and only once in a sloppy one.
     pub stand_ins_look: bool,
     /// Whether it is a strict write that was decided under that term, see [`written`](super::strict).
     pub exact: bool,
@@ -90,7 +90,7 @@ pub(in crate::replication) enum FanOutResult {
 }
 
 impl Coordinator {
-    /// Tells every replica slot but this node's own, in the order in which they sit. The calls leave before this returns.
+    /// Sends the delta to all other replica slots, in order. The calls leave before this returns.
     pub(super) fn start_fan_out(
         &self,
         replica_slots: &ReplicaSlots,
@@ -159,8 +159,8 @@ impl Coordinator {
         fan_out
     }
 
-    /// Goes on telling those that have not answered when the reply was given, so that a replica
-    /// that fails still has a stand-in.
+    /// Continues the fan-out after the reply, so that a replica that fails later still gets a
+    /// stand-in.
     pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
         if fan_out.pending.is_empty() {
             return;
@@ -261,7 +261,7 @@ impl FanOut {
         true
     }
 
-    /// How many have it, and count on a side.
+    /// How many replicas that count have stored the delta, on one side of a layout change.
     pub(in crate::replication) fn have(&self, side: usize, strict: bool) -> usize {
         self.stored
             .iter()
@@ -279,12 +279,12 @@ impl FanOut {
         self.pending.iter().map(|replica_slot| replica_slot.node)
     }
 
-    /// How long it has been told.
+    /// The time since the fan-out began.
     pub(super) fn took(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// What is told.
+    /// The delta that is being sent.
     pub(super) fn delta(&self) -> &Delta {
         &self.delta
     }
@@ -315,7 +315,7 @@ impl FanOut {
         self.conflicts.clear();
     }
 
-    /// Has a stand-in keep it for an owner.
+    /// Sends the delta to a stand-in, as a hint for `owner`.
     fn keep(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Keep {
@@ -382,7 +382,7 @@ impl FanOut {
         }
     }
 
-    /// Has the next stand-in that nobody has told yet keep it for the owner of this replica slot.
+    /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
     fn replace(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot) {
         if self.replaced.contains(&replica_slot.node) {
             return;
@@ -404,11 +404,11 @@ impl FanOut {
     }
 }
 
-/// The delta that a request tells.
+/// The delta that a request carries.
 fn delta_in(request: Request) -> Delta {
     match request {
         Request::Apply { delta, .. } | Request::Keep { delta, .. } => delta,
-        // Nothing else tells any.
+        // No other request carries a delta.
         _ => Delta::new(Region {
             db: Db(0),
             partition: Partition(0),

@@ -1,19 +1,19 @@
 //! Idempotency: writes that must be done only once, although the coordinator that they are sent to may end before
 //! it answers. Those are the writes of scripts whose keys lie in several partitions: half of such a script is worse than none.
 //!
-//! An idempotent write has an id. Replicas remember it with the reply, for a while, as the
-//! coordinator tells it with the change. When the coordinator falls silent, the idempotent write is
-//! sent to the next one, which asks all others: a node that has heard of it has the change and the
-//! reply. If nobody has, it is done now.
+//! An idempotent write has an id. The coordinator sends id and reply with the delta, and replicas
+//! remember them for a while. If the coordinator falls silent, the write goes to the next one,
+//! which asks all others: a node that knows the id has the change and the reply. If none knows it,
+//! the write is evaluated.
 //!
 //! ```text
 //! sent ─▶ no answer ─▶ sent again ─▶ a node has heard of it: its reply, once enough have the change
 //!                                 └─▶ nobody has: evaluated
 //! ```
 //!
-//! What a coordinator had stored and told nobody when it ended comes to light when it returns: such
-//! an idempotent write is done twice. No other command is sent twice, for that reason: a client
-//! that reads UNKNOWN can look before it tries again.
+//! A write that a coordinator stored but sent to no peer before it died reappears when that node
+//! returns, and so takes effect twice. For that reason no other command is resent: a client that
+//! gets UNKNOWN can check before it retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ struct Remembered {
     replies: BTreeMap<u64, Bytes>,
     order: VecDeque<(u64, Instant)>,
     bytes: usize,
-    /// When the last one was heard of that has been forgotten.
+    /// When the most recently evicted reply had been recorded.
     forgotten: Option<Instant>,
 }
 
@@ -136,8 +136,8 @@ impl IdempotentWrites {
         }
     }
 
-    /// What this node knows of an idempotent write: its reply, or nothing (`Done`). One that has just begun may have had it in an earlier
-    /// life, and one that hears of very many may have forgotten it.
+    /// Answers a peer with the reply of an idempotent write, or `Done` if this node never saw it. A
+    /// node that restarted or evicted replies recently cannot be sure.
     pub fn recall(&self, number: u64) -> Response {
         match self.replies.reply(number) {
             Some(reply) => Response::Reply { reply, wrote: None },

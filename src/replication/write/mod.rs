@@ -50,7 +50,7 @@ use crate::peer::Request;
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
 
-/// For how many timeouts a write is looked after of which the client knows nothing.
+/// For how many timeouts a write is still followed after its client was told UNKNOWN.
 const GIVEN_UP_FOR: u32 = 10;
 /// How often to look whether a command that waits may go on.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -65,18 +65,18 @@ pub(super) struct Writing {
     pub deadline: Instant,
     /// Its client was told that the outcome is unknown.
     pub abandoned: bool,
-    /// It was decided by what others know, too.
+    /// Whether the write was evaluated again after the peers' versions were merged.
     pub heard: bool,
-    /// It counts as under way.
+    /// Counts the write towards this node's load.
     _entered: Entered,
-    /// What it hears of a region that this node does not own stays.
+    /// Keeps the fetched rows of a region that this node does not own.
     _pinned: Vec<Pinned>,
 }
 
-/// What was evaluated, committed here, and is being told.
+/// A write that was evaluated and committed here, and is being replicated.
 pub(super) struct Attempt {
     pub reply: Reply,
-    /// Under which it is told.
+    /// The term under which the delta is sent.
     pub term: Term,
     /// The last dot that it gave.
     pub last: Dot,
@@ -316,8 +316,9 @@ impl Coordinator {
         self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
     }
 
-    /// A node that has just started, or doubts its actor, soon has one that may give dots, or sees another that coordinates:
-    /// a command waits for that rather than fail.
+    /// Waits until this node may issue dots, leaving a quarter of a timeout before `deadline`.
+    /// After a start, or a doubt about the actor, it soon may or sees another coordinator, so a
+    /// command waits rather than fails.
     async fn await_dots(&self, deadline: Instant) {
         let latest = deadline.checked_sub(self.timeout / 4).unwrap_or(deadline);
         while !self.may_give_dots() && Instant::now() < latest {
@@ -344,8 +345,8 @@ impl Coordinator {
         }
     }
 
-    /// Nobody knows beforehand which keys a script will look at: rather than of those that it names, it waits until all of the
-    /// partition has been heard of. Where that does not come about it is run on what there is.
+    /// A script's keys are not known in advance, so it waits until the whole partition has been
+    /// pulled. If that does not happen in time, it runs on the rows that are here.
     async fn await_authority(self: &Arc<Self>, writing: &Writing) {
         let latest = writing
             .deadline
@@ -366,9 +367,8 @@ impl Coordinator {
         Finished::not_done(why)
     }
 
-    /// Holds a term later than `deposed`, and hears of the rows from the owners that granted it,
-    /// and from `also`; answers the term. Where stand-ins count, any replica that can be reached
-    /// will do.
+    /// Obtains and returns a term later than `deposed`, and reads the rows from the owners that
+    /// granted it and from `also`. In a sloppy quorum any reachable replica will do.
     pub(super) async fn take_over(
         self: &Arc<Self>,
         writing: &Writing,
@@ -526,8 +526,8 @@ impl Coordinator {
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
-    /// Refuses to begin what nobody waits for any more: the client that sent it was told that the
-    /// outcome is unknown, and may have looked.
+    /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
+    /// checked the key since.
     fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.env.uptime_ms() => {
@@ -570,8 +570,8 @@ impl Coordinator {
         )
     }
 
-    /// To be asked after the commit: a coordinator that was granted a later term here before that
-    /// may have read without it.
+    /// Marks the fan-out as deposed if this node knows a later term. Call it after the commit: a
+    /// coordinator that got its grant before then may have read the rows without this write.
     pub(super) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
         let known = self.replica.terms().latest(region.partition);
         if known > term {
@@ -579,7 +579,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells the other live owners of something that nobody waits for, and that needs no term.
+    /// Sends a delta to the other live owners, without a term and without waiting.
     pub fn replicate(&self, delta: Delta) {
         let peers = self.view.load().live_holders(delta.region);
         let request = Request::Apply {
@@ -602,7 +602,7 @@ impl Coordinator {
         conditional: bool,
     ) -> FanOut {
         if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
-            // Without it, giving back the region delivers what it has.
+            // If the hint cannot be stored, handing off the region delivers the change.
             let _ = self
                 .replica
                 .hints()
@@ -707,8 +707,9 @@ impl Coordinator {
         }
     }
 
-    /// Answers that the outcome is unknown. What was written goes on being told, and is withdrawn if it turns out that
-    /// another coordinator wrote beside it: it would look as if both had been done.
+    /// Replies that the outcome is unknown. The write is still replicated, and is withdrawn if
+    /// another coordinator turns out to have written concurrently: otherwise both writes would seem
+    /// to have succeeded.
     fn give_up(self: Arc<Self>, writing: Writing, attempt: Attempt, why: String) -> Finished {
         if writing.abandoned {
             return Finished::unknown(why);

@@ -63,14 +63,14 @@ impl Coordinator {
         let conflicts = attempt.fan_out.conflicts().to_vec();
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
-            // Two that take terms from each other must not keep step.
+            // Back off, so that two coordinators do not depose each other in lockstep.
             self.terms.step_back(tried).await;
         } else {
             metrics::CONFLICTS.increment();
         }
         let term = self.take_over(writing, deposed, &conflicts).await?;
         if term != attempt.term {
-            // A node that had one in between may not have answered yet.
+            // A node that held a term in between may not have answered yet.
             attempt.fan_out.depose(term);
         }
         let replica_slots = self.view.load().replica_slots(region);
@@ -78,8 +78,8 @@ impl Coordinator {
             .replica
             .outcome(region, attempt.fan_out.delta(), self.env.now_ms())
             .map_err(|fault| fault.to_string())?;
-        // What is not there any more stands under nobody's term; and what lies beside another value under none but that under which it
-        // was written: the other one may have been acknowledged under a later one.
+        // A superseded write stands under no term. A write with a sibling keeps its original term,
+        // since the sibling may have been acknowledged under a later one.
         let stands = outcome == WriteOutcome::Stands
             || outcome == WriteOutcome::Contested && term == attempt.term;
         let exact = stands && self.is_exact(writing);
@@ -103,8 +103,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Whether a later coordinator has seen all of this that was acknowledged: only owners count,
-    /// and no fewer than are set. What a client's context leaves beside it is to stay there.
+    /// Whether every later coordinator will see this write once it is acknowledged: the quorum is
+    /// strict, and no smaller than configured. Excludes writes with a client's context, whose
+    /// siblings must stay.
     pub(super) fn is_exact(&self, writing: &Writing) -> bool {
         let Writing { region, need, .. } = writing;
         let set = self
@@ -147,11 +148,11 @@ impl Coordinator {
             // A client's context says what a PUT replaces, whatever else is there: siblings are its
             // answer, and a client that has seen what it wrote must be able to name it.
             _ if names_its_context(writing) => Judgement::Stands,
-            // A node that sent it elsewhere since may have been told that it was done.
+            // The sender may have retried elsewhere, and been told that the write was done.
             _ if writing.abandoned && writing.task.idempotency_id.is_some() => Judgement::Stands,
-            // The replica that told of a conflict had nothing that was not known here when the
-            // command was evaluated: it is to own the key and its row is old. What has become of
-            // the attempt since, later commands did here.
+            // The replica that reported the conflict had no version unknown to the evaluation: it
+            // is a future owner with a stale row. Any change to the attempt since then came from
+            // later commands on this node.
             _ if attempt.fan_out.deposed().is_none()
                 && !self.replica.has_learned_since(writing.region, attempt.last) =>
             {
@@ -167,8 +168,8 @@ impl Coordinator {
                 .count_again(delta)
                 .map_or(Judgement::Stands, Judgement::Replies),
             _ if went_on_for_good && conditional => self.judge_taken(writing, attempt, outcome),
-            // A node that coordinated meanwhile may have replaced what it went on from, and removed
-            // that: of which nothing is left, and the reply would tell of what was gone.
+            // An interim coordinator may have replaced and then deleted the value that this write
+            // built on. That leaves no trace, and the reply would report a value that was gone.
             WriteOutcome::Stands
                 if conditional
                     && went_on
@@ -194,11 +195,11 @@ impl Coordinator {
                 Judgement::Stands
             }
             WriteOutcome::Replaced => Judgement::Unknown,
-            // Taken back, it would take what it had replaced with it, which may have been
-            // acknowledged: what is beside it may be of a write whose outcome nobody knows, and
-            // whose coordinator had not seen that. So both stay, as siblings. A coordinator that
-            // has a later term may have been told otherwise meanwhile; and so may, where a database
-            // is not strict, clients that asked stand-ins.
+            // Withdrawing the write would also lose the value that it replaced, which may have been
+            // acknowledged. The rival may be a write of unknown outcome whose coordinator never saw
+            // that value. So both stay, as siblings. Meanwhile a coordinator with a later term may
+            // have seen another result, and so may clients that read from stand-ins in a sloppy
+            // database.
             WriteOutcome::Contested if conditional && went_on => {
                 let certain = strict && attempt.fan_out.deposed().is_none();
                 let answers = certain || writing.abandoned || !writing.need.strict;
@@ -252,9 +253,10 @@ impl Coordinator {
         }
     }
 
-    /// A transaction is done over again only where it began from nothing, or looked at nothing: taken back, what it replaced
-    /// would be lost where the second time it does something else, and what it counted would be counted twice. What it has
-    /// read may have been gone when a later coordinator was there.
+    /// A transaction is evaluated again only if it incremented nothing, and either replaced nothing
+    /// or read nothing. Otherwise its increments would count twice, or a second run that differs
+    /// would lose the values that the first replaced. Also, a later coordinator may have deleted
+    /// the values that it read.
     fn judge_transaction(
         &self,
         writing: &Writing,
@@ -285,11 +287,10 @@ impl Coordinator {
         }
     }
 
-    /// What was taken away is not there any more, and nothing brings it back: evaluated again, the
-    /// command would not find it (the sum of a counter, what is to be renamed). Nor can anybody
-    /// tell whether what is there now was written by a client who had seen it gone (a lock that was
-    /// free again) and must stay, or had been there before and must go as well. Where only owners
-    /// count such a guess would be an exact answer that is wrong.
+    /// Judges a write that removed data. A removal cannot be undone, so a second evaluation would
+    /// not find the data (a counter's sum, the source of a rename). It is also unknown whether a
+    /// value that is there now was written after the removal (a lock that was free again) and must
+    /// stay, or before it and must go. In a strict quorum a guess could give a wrong reply.
     fn judge_taken(
         &self,
         writing: &Writing,
@@ -315,7 +316,7 @@ impl Coordinator {
         }
     }
 
-    /// Whether a removal did not know of something that is there.
+    /// Whether a row holds a version that the removal had not seen.
     fn has_left_something(&self, delta: &Delta) -> bool {
         let now = self.env.now_ms();
         delta
@@ -352,8 +353,8 @@ impl Coordinator {
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
     }
 
-    /// Tells the same again, under another term. What has become known of its rows meanwhile is nothing new to it: it was
-    /// decided that both stay, and owners that hold both must not say "conflict" for ever.
+    /// Resends the delta under another term. Versions learned since are marked as seen: they were
+    /// judged to stay, and owners that hold both must stop reporting a conflict.
     fn replicated_again(
         &self,
         replica_slots: &ReplicaSlots,
@@ -392,7 +393,7 @@ impl Coordinator {
         }
     }
 
-    /// Says of all that is in the rows of a delta, and not its own, that it was seen and left.
+    /// Marks all other versions in the delta's rows as seen and kept.
     fn keep_what_is_known(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
             let Ok(cell) = self.replica.cell(delta.region, row) else {
@@ -420,7 +421,7 @@ impl Coordinator {
             spec: writing.task.spec,
             args: &writing.task.args,
         };
-        // What is to be told of has been told.
+        // The first attempt has already published its events.
         let change =
             |draft: &mut Draft| self.change(&call, writing.command, draft, &mut Noted::default());
         let under = Under {
@@ -432,7 +433,7 @@ impl Coordinator {
             |delta, conditional| self.replicate_to_slots(replica_slots, delta, under, conditional);
         let now = self.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
-            // Nobody waits for it: it must not begin to take effect now.
+            // The client no longer waits, so the command must not take effect now.
             Err(CommandError::from("ERR given up"))
         } else {
             self.replica
@@ -440,7 +441,7 @@ impl Coordinator {
         };
         let (reply, commit) = match again {
             Ok(done) => done,
-            // It fails now: what is withdrawn goes all the same.
+            // The second evaluation failed; the first attempt is still withdrawn.
             Err(error) => self.withdraw(former, replica_slots, term, error)?,
         };
         let again = self

@@ -1,11 +1,11 @@
-//! Under which terms strict writes were made, and which of two values stays that did not see each other (see
+//! Records the terms of strict writes, to decide which of two concurrent values stays (see
 //! rule 7 (terms)).
 //!
-//! A strict write is acknowledged when W owners have it that know of no later term. A coordinator
-//! that makes one under a later term has heard enough owners since they granted it to have seen all
-//! that was acknowledged. So of two such values beside each other the one of the earlier term was
-//! acknowledged to nobody, nor can it be any more: its coordinator had been deposed. It goes, or
-//! plain reads would show it in place of the other.
+//! A strict write is acknowledged once W owners that know no later term have it. A coordinator with
+//! a later term reads from enough of its granters to see every acknowledged write. So if two strict
+//! values are concurrent, the one with the earlier term was never acknowledged, and never will be:
+//! its coordinator was deposed. That value is removed, or plain reads could show it instead of the
+//! other.
 //!
 //! Nothing of this is stored. A node that may have forgotten says so, and then both stay, as siblings.
 //!
@@ -37,8 +37,8 @@ const REMEMBERED: usize = 64;
 /// For how long an attempt may ask what became of it.
 const LOOKED_FOR: Duration = Duration::from_secs(60);
 
-/// What a cluster's founder has written before anybody claimed a term was written under the earliest. It is not
-/// [`Term::NONE`], which says that nobody knows of any.
+/// The term of a founder's writes before any term was claimed. It differs from [`Term::NONE`],
+/// which means that no term is known.
 const FOUNDERS: Term = Term {
     number: 0,
     node: NodeId(1),
@@ -63,7 +63,7 @@ struct Run {
 #[derive(Debug, Default)]
 struct Remembered {
     runs: Vec<Run>,
-    /// What may have been told of and is remembered no more.
+    /// The dots whose terms this node may have forgotten.
     forgotten: BTreeMap<Db, Clock>,
 }
 
@@ -134,8 +134,8 @@ impl Written {
         }
     }
 
-    /// The latest term under which each of these was written, or seen and left, that this node was told of; [`Term::NONE`] if
-    /// it was told of none. Nothing where it may have forgotten one.
+    /// For each dot, the latest known term under which it was written, or seen and kept;
+    /// [`Term::NONE`] if there is none. Returns `None` if this node may have forgotten one.
     fn of(&self, region: Region, dots: &[Dot]) -> Option<Vec<Term>> {
         let remembered = self.places.get(usize::from(region.partition.0))?.lock();
         let forgotten = remembered.forgotten.get(&region.db);
@@ -249,8 +249,8 @@ impl Coordinator {
         )
     }
 
-    /// Goes through keys that have come to have several values: a write would mend them, but none
-    /// may come.
+    /// Removes the values of deposed coordinators from keys that have gained siblings. The next
+    /// write would do so, but none may come.
     pub async fn mend_siblings(self: &Arc<Self>) {
         for (region, row) in self.replica.new_siblings().take() {
             if self.view.load().coordinator(region.partition) == Some(self.view.load().me)
@@ -304,7 +304,7 @@ impl Coordinator {
                 .is_ok_and(|decided| decided)
     }
 
-    /// How many others must have been heard of what any client was told that it is done.
+    /// How many peers must be read to see every acknowledged write.
     fn others_to_hear_of(&self, region: Region) -> usize {
         self.terms
             .others_to_hear(region, self.quorums.write_of(region.db).into())
@@ -331,10 +331,10 @@ impl Coordinator {
         })
     }
 
-    /// Removes from rows what deposed coordinators wrote, where it lies beside what a later one
-    /// wrote. The caller must just have read these rows from the owners that granted its term. Says
-    /// whether it could be decided: a write that goes on from a value although others may tell of a
-    /// later one hides what was acknowledged.
+    /// Removes values of deposed coordinators that are siblings of a later coordinator's value. The
+    /// caller must just have read these rows from the owners that granted its term. Returns whether
+    /// that could be decided: a write that builds on the wrong sibling would hide an acknowledged
+    /// one.
     pub(super) async fn remove_deposed(
         self: &Arc<Self>,
         region: Region,

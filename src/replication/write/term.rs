@@ -39,12 +39,11 @@ use crate::replication::CoordinatorCore;
 use crate::replication::quorum::to_meet_all;
 use crate::ring::Ring;
 
-/// How often a claim is renewed that others were faster than.
+/// How often a claim is tried when other nodes claim first.
 const TRIES: u32 = 4;
 /// What part of a command's timeout owners that are slow to grant may take when enough have.
 const GRACE: u32 = 8;
-/// How long to leave the way to another node that claims as well; doubled with each try, and never
-/// quite the same.
+/// The back-off when another node claims too. It doubles with each try, and has jitter.
 const STEP_BACK: Duration = Duration::from_millis(5);
 
 /// A term of this node, and the owners that granted it.
@@ -145,8 +144,8 @@ impl HeldTerms {
         (self.core.replica.terms().latest(partition) == term).then_some(term)
     }
 
-    /// Everything that the owners that granted `term` had of `partition` since has been pulled. Of
-    /// no effect if a later term has become known meanwhile.
+    /// Marks this node as authoritative: it has pulled `partition` from the owners since they
+    /// granted `term`. That gives no authority if a later term has become known.
     pub fn set_authoritative(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
             let granted_term = place
@@ -281,8 +280,9 @@ impl HeldTerms {
         self.with(partition, came_up_since).unwrap_or(false)
     }
 
-    /// Another node coordinates these partitions from now on: it is told under which terms this one did, if it was the last. It may have come up
-    /// while they were being claimed, and would hear of them only when it writes.
+    /// Tells the new coordinators of these partitions this node's terms, where those are the
+    /// latest. A node that came up during the claim would otherwise learn of them only when it
+    /// writes.
     pub fn hand_over(&self, partitions: impl Iterator<Item = (Partition, NodeId)>) {
         let mut own = Claims::new();
         for (partition, next) in partitions {
@@ -357,8 +357,8 @@ impl HeldTerms {
             {
                 return Some(granted_term);
             }
-            // Also where nobody need grant it: an owner that has a later term says so now, not when
-            // something has been written.
+            // Ask even if no grant is needed, so that an owner reports a later term before the
+            // write, not after it.
             let enough = |_, by: &Nodes| !by.is_empty() && self.owners_among(region, by) >= others;
             if !self.claim_once(&[partition], enough, grace).await {
                 return self.held(partition);
@@ -384,7 +384,7 @@ impl HeldTerms {
             && granted_term.owners[..] == *self.core.view.load().ring.owners(partition)
     }
 
-    /// Leaves the way to others for a moment.
+    /// Backs off briefly, so that another node's claim can finish.
     pub(in crate::replication) async fn step_back(&self, tried: u32) {
         let most = STEP_BACK.as_micros() as u64 * (1 << tried.min(6));
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
@@ -455,9 +455,9 @@ impl HeldTerms {
         granted_term.granted.iter().copied().filter(owns).collect()
     }
 
-    /// Has more owners grant what is held, or claims the next term of what is not. Waits until the
-    /// owners that have granted each are `enough`, and for a `grace` more, or all have answered.
-    /// Says whether an owner knew a later one.
+    /// One round of claims: collects more grants for held terms, and claims the next term of the
+    /// other partitions. Waits until all owners have answered, or `grace` after each term has
+    /// `enough` grants. Returns whether an owner knew a later term.
     async fn claim_once(
         &self,
         partitions: &[Partition],
@@ -585,7 +585,7 @@ impl HeldTerms {
 
     /// Takes note of a term that a peer named.
     pub(in crate::replication) fn adopt(&self, partition: Partition, term: Term) {
-        // What is not stored is heard of again.
+        // If storing the term fails, a peer will report it again.
         let _ = self.core.replica.terms().adopt(partition, term);
     }
 

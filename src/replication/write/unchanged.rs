@@ -33,10 +33,10 @@ impl Coordinator {
         self.write_after_asking(writing).await
     }
 
-    /// Answers a write that changed nothing. What it found may be here only, since the outcome of
-    /// what made it so was unknown: under strict quorums it is answered when as many have it as if
-    /// it had been written now. Where those knew more than it was decided by, it is decided again:
-    /// a disk that was set back looks well until a peer is asked.
+    /// Replies to a write that changed nothing. The state that it found may come from an
+    /// unacknowledged write that only this node has, so a strict write replies once W replicas have
+    /// that state. If they knew more, the command is evaluated again: a disk that was rolled back
+    /// looks sound until a peer is asked.
     pub(super) async fn found(self: Arc<Self>, mut writing: Writing, reply: Reply) -> Finished {
         let Writing { region, need, .. } = writing;
         if !need.strict {
@@ -57,7 +57,7 @@ impl Coordinator {
                 return finished;
             }
         }
-        // Once: what others write meanwhile changes it, too.
+        // Evaluate again only once, since concurrent writes change the rows too.
         if !std::mem::replace(&mut writing.heard, true)
             && self.known_of(region, &writing.task) != before
         {

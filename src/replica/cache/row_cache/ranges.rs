@@ -1,5 +1,5 @@
-//! Ranges of a key's rows: what is remembered of the ends, else what the store has, with what it does not have yet laid
-//! over.
+//! Range reads of a key's rows: from the queue-end cache, or else from the store with pending rows
+//! laid over it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl RegionRows<'_> {
         limit: usize,
     ) -> Result<Near, Fault> {
         let mut queue_ends = self.state.queue_ends.borrow_mut();
-        // After a failure more is remembered than may be told.
+        // After a failed commit the cache may hold uncommitted rows, which must not be served.
         let known = if self.cache.committer.has_failed() {
             None
         } else {
@@ -213,7 +213,7 @@ impl RegionRows<'_> {
         Ok(Box::new(lay_over(stored, pending.into_iter(), sieve, back)))
     }
 
-    /// The last submission of which something may be told: after a failure, nothing that the store never got.
+    /// The latest submission that reads may see. After a failure, that is the last committed one.
     fn latest(&self) -> Ticket {
         if self.cache.committer.has_failed() {
             self.cache.committer.committed()
@@ -266,7 +266,7 @@ fn lay_over(
 /// Stored rows, and where to go on if there may be more.
 type RawPage = (Vec<(Bytes, Bytes)>, Option<Bytes>);
 
-/// The range of which a page that ends before `next` is all there is.
+/// The range that a page ending before `next` covers completely.
 fn bounds<'a>(
     side: QueueEnd,
     from: &'a Bytes,

@@ -1,5 +1,4 @@
-//! Keys of a backup, written as if a client copied them: what deleted them in the meantime does not
-//! know of these writes.
+//! Writes the keys of a backup as new writes, which earlier deletions do not cover.
 
 use std::sync::Arc;
 
