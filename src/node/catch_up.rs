@@ -200,13 +200,9 @@ impl CatchUp {
     async fn until_there_is_more(&self, tried: &[Partition]) {
         let began = Instant::now();
         loop {
-            let catch_up_due = self.partitions_to_catch_up().1;
-            let again = began.elapsed() >= RETRY && !catch_up_due.is_empty();
-            if again
-                || catch_up_due
-                    .iter()
-                    .any(|partition| !tried.contains(partition))
-            {
+            let unclaimed = self.partitions_to_catch_up().1;
+            let again = began.elapsed() >= RETRY && !unclaimed.is_empty();
+            if again || unclaimed.iter().any(|partition| !tried.contains(partition)) {
                 return;
             }
             sleep(PAUSE).await;
@@ -476,11 +472,11 @@ impl CatchUp {
             .owned()
             .into_iter()
             .filter(|at| !self.core.coordinator.terms.is_caught_up(*at));
-        let catch_up_due = self
+        let unclaimed = self
             .coordinated()
             .into_iter()
             .filter(|at| !self.core.coordinator.terms.is_authoritative(*at));
-        (behind.collect(), catch_up_due.collect())
+        (behind.collect(), unclaimed.collect())
     }
 
     /// Partitions that this node owns and coordinates.

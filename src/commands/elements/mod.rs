@@ -165,7 +165,7 @@ fn draw_one(
 }
 
 /// Pages that are looked through for more than one element, where many have ended.
-const TIMEOUT: usize = 64;
+const MAX_PAGES: usize = 64;
 
 /// Adds the elements from a name on until there are `enough` or no more: pages may hold many that have ended.
 fn follow(
@@ -179,7 +179,7 @@ fn follow(
     let mut from = Some(Bytes::copy_from_slice(from));
     let mut pages = 0;
     while let Some(first) =
-        from.filter(|_| found.len() < enough && (pages < TIMEOUT || found.is_empty()))
+        from.filter(|_| found.len() < enough && (pages < MAX_PAGES || found.is_empty()))
     {
         pages += 1;
         let (page, next) = look.page(
