@@ -53,6 +53,7 @@ impl Chores {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
             let takes = self.core.replica().intake().takes(Intake::Removals);
+            self.core.coordinator.note_lost_copies();
             if takes && self.reaping.load(Ordering::Relaxed) {
                 self.core.coordinator.reap(self.core.options.max_skew).await;
             }

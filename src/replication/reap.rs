@@ -37,10 +37,15 @@ const SIDE_BY_SIDE: usize = 8;
 type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
 
 impl Coordinator {
+    /// Notes members that have restarted or left. Must be called regularly, also while nothing is
+    /// reaped.
+    pub fn note_lost_copies(&self) {
+        self.lost_copies.observe(&self.view.load());
+    }
+
     /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
     pub async fn reap(self: &Arc<Self>, skew: Duration) {
         let view = self.view.load_full();
-        self.lost_copies.observe(&view);
         // A node whose clock is behind still sees the key, and its extension of the TTL may be in
         // flight.
         let late = if view.is_alone() {
@@ -65,7 +70,10 @@ impl Coordinator {
             return;
         }
         let strays = self.strays(&view, &due).await;
-        if strays.values().any(|held| !held.is_empty()) {
+        if strays
+            .iter()
+            .any(|(node, held)| held.iter().any(|at| !view.holders(*at).contains(node)))
+        {
             self.lost_copies.postpone_healing();
         }
         let reaped = due.into_iter().map(|region| {
@@ -197,11 +205,12 @@ impl Coordinator {
             .filter(|node| !is_heard(node) && !has_nothing(node))
             .copied()
             .collect();
-        // A node that has lost its disk recovers from the owners, but not from a stand-in that is away.
-        if unheard.iter().any(|node| !holders.contains(node)) {
-            unheard.extend(self.lost_copies.restarted(view));
-        }
         if !unheard.is_empty() {
+            // A node that has lost its disk recovers only what it owns, and only from other owners
+            // and the stand-ins that are up.
+            let lacks_stand_in = unheard.iter().any(|node| !holders.contains(node));
+            let restarted = self.lost_copies.restarted(view).into_iter();
+            unheard.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));
             unheard.extend(self.lost_copies.removed(view));
         }
         unheard.len() < write.min(view.ring.owner_count(region).max(1))

@@ -175,6 +175,17 @@ fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_rem
 
 #[test]
 fn a_key_stays_that_was_persisted_by_an_absent_stand_in_and_an_owner_that_lost_its_disk() {
+    persist_and_wipe(1);
+}
+
+#[test]
+fn a_key_stays_that_was_persisted_by_an_absent_owner_and_a_stand_in_that_lost_its_disk() {
+    persist_and_wipe(3);
+}
+
+/// The owner at place 1 and the stand-in at place 3 acknowledge a PERSIST. One of them then comes
+/// back empty, while the other stays cut off.
+fn persist_and_wipe(wiped: usize) {
     simulate(async {
         let cluster = Cluster::start(4, 1).await;
         sleep(LONG).await;
@@ -189,12 +200,12 @@ fn a_key_stays_that_was_persisted_by_an_absent_stand_in_and_an_owner_that_lost_i
         sleep(Duration::from_secs(8)).await;
         assert_eq!(cluster.insist(1, SLOPPY, "PERSIST k").await, Reply::Int(1));
         cluster.part(1, 3, Some(Cut::Swallow));
-        cluster.world.crash(cluster.order[1], Crash::Wipe);
-        cluster.part(1, 0, None);
-        cluster.part(1, 2, None);
-        cluster.revive(1);
+        cluster.world.crash(cluster.order[wiped], Crash::Wipe);
+        cluster.part(wiped, 0, None);
+        cluster.part(wiped, 2, None);
+        cluster.revive(wiped);
         sleep(LONG).await;
-        assert!(cluster.node(1).health().votes);
+        assert!(cluster.node(wiped).health().votes);
         cluster.heal().await;
         assert_eq!(cluster.insist(0, SLOPPY, "GET k").await, Reply::bulk("v"));
         cluster.world.end();
