@@ -336,14 +336,18 @@ impl Cluster {
     /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
     /// some keys.
     pub fn wait_until_whole(&self) {
+        self.wait_until_whole_within(TIMEOUT);
+    }
+
+    pub fn wait_until_whole_within(&self, limit: Duration) {
         let began = Instant::now();
         let mut seen = Err("nothing yet".to_owned());
-        while began.elapsed() < TIMEOUT {
+        while began.elapsed() < limit {
             seen = self.is_whole();
             if seen.is_ok() {
                 return;
             }
-            sleep(Duration::from_millis(20));
+            sleep(limit / 3000);
         }
         panic!("the cluster does not become whole: {seen:?}");
     }

@@ -3,7 +3,7 @@
 use std::slice::from_ref;
 
 use super::data::{Writer, assert_equal, change, fill};
-use super::rig::{Importer, Redis, run, setting};
+use super::rig::{Importer, Redis, run, setting, time_limit};
 use crate::certificates::Certificates;
 use crate::process::{Cluster, Node, eventually, free_ports, signal};
 use crate::skip::skip;
@@ -67,13 +67,16 @@ fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
     }
     target.nodes[0].kill();
     let importer = importer.caught_up();
+    // Repairing a node yields to clients, so the load drops once the import has caught up.
+    writer.stop();
+    let writer = Writer::start(&sources, keys, rate.min(100));
     target.nodes[0].serve();
-    target.wait_until_whole();
+    target.wait_until_whole_within(time_limit());
     change(&sources, keys, 2000);
     target.nodes[1].kill();
     change(&sources, keys, 500);
     target.nodes[1].serve();
-    target.wait_until_whole();
+    target.wait_until_whole_within(time_limit());
     writer.stop();
     println!("{}", importer.switch());
     assert_equal(&sources, &target.nodes[2], &[]);

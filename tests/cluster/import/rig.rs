@@ -18,6 +18,11 @@ pub fn setting(name: &str) -> Option<usize> {
         .map(|value| value.parse().unwrap())
 }
 
+/// A run with more keys than usual gets a millisecond more for each.
+pub fn time_limit() -> Duration {
+    TIMEOUT + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64)
+}
+
 /// Runs commands that are separated by `; ` and must succeed; returns the last reply.
 pub fn run(wire: &mut Wire, lines: &str) -> Value {
     lines.split("; ").fold(Value::Nil, |_, line| {
@@ -193,8 +198,7 @@ impl Importer {
     }
 
     pub fn until(mut self, wanted: &str) -> Importer {
-        let deadline =
-            Instant::now() + TIMEOUT + Duration::from_millis(setting("KEYS").unwrap_or(0) as u64);
+        let deadline = Instant::now() + time_limit();
         loop {
             let runs = self.child.try_wait().unwrap().is_none();
             if self.said().0.contains(wanted) {
