@@ -197,10 +197,11 @@ def cached_cardinality():
 
 def debug_sleep():
     with node("--enable-debug-command", "yes") as port, socket.create_connection(("127.0.0.1", port)) as sleeper:
-        has(ask(port, "SET k v PX 2900", "EXISTS k"), b":1")
+        began = time.monotonic()
         sleeper.sendall(b"DEBUG SLEEP 3\r\n")
-        time.sleep(0.5)
-        has(ask(port, "EXISTS k"), b":0")
+        time.sleep(1)
+        has(ask(port, "PING"), b"+PONG")
+        assert time.monotonic() - began > 2.9, "another client was served meanwhile"
 
 
 def active_expire():
