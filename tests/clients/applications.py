@@ -64,7 +64,7 @@ class Death:
 
 
 def until(holds, what):
-    """Waits until something is so. Whoever was told that a question was not answered asks again."""
+    """Waits until something is so. A question that was not answered is asked again."""
     deadline = time.monotonic() + PATIENCE
     while not (held := sure(holds)):
         assert time.monotonic() < deadline, what()
@@ -138,7 +138,7 @@ class Worker(rq.SimpleWorker):
 
 
 class Acknowledged(huey.storage.RedisStorage):
-    """huey's Redis storage takes a task out of the queue for good, whoever it was for. Its interface for storages that wait
+    """huey's Redis storage takes a task out of the queue for good, whichever worker it was for. Its interface for storages that wait
     until a task is done (`reserve`, `ack`) takes a few lines: a worker has a list of what it was given."""
 
     def __init__(self, *args, worker, **options):
@@ -235,7 +235,7 @@ def django_sessions():
 
 
 def locks():
-    """Reading, waiting and writing back under a lock: whoever is let in beside another one loses a count."""
+    """Reading, waiting and writing back under a lock: two clients that hold it at once lose a count."""
     names = [f"account:{number}" for number in range(6)]
     entered = dict.fromkeys(names, 0)
     plain = connect(PORTS[0], db=STRICT)

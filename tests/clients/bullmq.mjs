@@ -81,7 +81,7 @@ await check('every job is done, also while a node dies', async () => {
     await tell('start', ports[2])
   })()
   for (let number = JOBS / 2; number < JOBS; number++) {
-    // Whoever is not told that a job was taken gives it again: with its own id it is taken once.
+    // A producer that is not told that its job was taken adds it again: with its own id it is taken once.
     for (let added = false; !added; ) {
       added = await queue.add('job', { number }, { jobId: `job-${number}` }).then(() => true, () => sleep(50))
     }

@@ -104,7 +104,7 @@ def exclusive():
             for _ in range(each):
                 with client.lock("{x}lock", timeout=60, sleep=0.005):
                     client.set("{x}sum", int(client.get("{x}sum")) + 1)
-        except Exception as error:  # noqa: BLE001: told by whoever waits
+        except Exception as error:  # noqa: BLE001: reported by the thread that waits
             failures.append(error)
 
     threads = [threading.Thread(target=add, args=[port]) for port in PORTS * 2]

@@ -13,7 +13,7 @@ type Json<T, Name = ""> = T extends string | number
   ? Name extends keyof Known ? Known[Name] : T extends string ? `${T}` : T
   : T extends object ? { [Key in keyof T]: Json<T[Key], Key extends number ? Name : Key> } : T;
 
-// There are no types for the options of transformations, nor for overrides: whoever needs some has to check them otherwise.
+// There are no types for the options of transformations, nor for overrides: a dashboard that uses them needs another check.
 type Panel<Type, Options, Custom> = Omit<grafana.Panel, "type" | "options" | "fieldConfig" | "targets" | "transformations"> & {
   type: Type;
   options: Options;

@@ -359,7 +359,7 @@ def check(run, options):
     for fault in FAULTS:
         if not options.faults or fault.__name__ in options.faults:
             fault(run)
-    # Whoever writes a key that has siblings puts them together.
+    # A write to a key that has siblings replaces them all.
     run.write([run.one])
     run.expect_quiet()
     check_links(run.prometheus, run.tally)
