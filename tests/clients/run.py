@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
 """Checks of real client libraries and tools against real nodes: one by itself, and three by `redynamo local`.
 
-    tests/clients/run.py [--binary target/release/redynamo] [--show] [SUITE ...]
+    tests/clients/run.py [--binary target/release/redynamo] [--show] [--install] [SUITE ...]
 
 A suite is a script in its library's language. It gets the ports as words and the port of a node with a password in
 SECURED_PORT, those of the cluster face in CLUSTER_PORTS, and prints a line for each check: `ok NAME` or `not ok NAME: WHY`.
 With `!kill PORT` and `!start PORT` it has this program kill a node (SIGKILL) and start it again, with `!join 0` and
-`!leave 0` has one more come and go (`!drain 0` between them), and then reads `done`. Libraries are installed below target/.
+`!leave 0` has one more come and go (`!drain 0` between them), and then reads `done`. Libraries are installed below target/;
+`--install` does only that.
 
 The last line is `N passed, N failed`. With `--show` there is also what the suites measured.
 """
@@ -40,6 +41,7 @@ def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--binary", default=str(ROOT / "target" / "release" / "redynamo"))
     parser.add_argument("--show", action="store_true")
+    parser.add_argument("--install", action="store_true")
     parser.add_argument("suites", nargs="*")
     options = parser.parse_args()
     suites = {name: command for name, command in all_suites().items() if not options.suites or name in options.suites}
@@ -48,6 +50,8 @@ def main():
     # A signal ends the run as an error does: with everything stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     install(suites)
+    if options.install:
+        return
     tally = Tally(options.show)
     with tempfile.TemporaryDirectory(prefix="redynamo-clients-") as directory:
         run_all(suites, os.path.abspath(options.binary), pathlib.Path(directory), tally)

@@ -38,13 +38,18 @@ const PROBE: &str = "ip link add probe type bridge && ip link add one type veth 
 
 /// Runs the body of the test that is called `test` in an arena, with a directory that is kept if it fails.
 pub fn within(test: &str, body: impl FnOnce(&Path)) {
+    let _alone = ALONE
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner());
+    within_beside_others(test, body);
+}
+
+/// Like [`within`], for a test that mostly waits and so need not have the machine to itself.
+pub fn within_beside_others(test: &str, body: impl FnOnce(&Path)) {
     if let Some(dir) = std::env::var_os(ARENA) {
         end_with_the_parent();
         return body(&PathBuf::from(dir));
     }
-    let _alone = ALONE
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
     let Some(way) = WAYS.into_iter().find(|way| is_possible(way)) else {
         return skip(&format!(
             "{test}: this machine allows no network namespaces with bridge and iptables"

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::arena::within;
+use super::arena::{within, within_beside_others};
 use super::cluster::Cluster;
 use super::nemesis::{PATTERNS, Pattern};
 use super::net::{Cut, Layer, Net, PORT, between, ip};
+use super::number;
 use super::wire::{Value, Wire};
 
 /// Long for a local network, and short for a test.
@@ -147,18 +148,22 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
 }
 
 /// What was sent into the cut must not be waited for: TCP would try it again after ever longer pauses.
+/// One node is alone, and one way is cut between the others. `REDYNAMO_CUT_SECONDS` makes it last longer.
 #[test]
 fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute() {
-    within(
+    within_beside_others(
         "probes::nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute",
         |dir| {
             let mut cluster = Cluster::of(3, 0, dir, &[]);
+            let mut ways = between(&[vec![0], vec![1, 2]]);
+            ways.push((1, 2));
             let cut = cluster.net.cut(Layer {
-                ways: between(&[vec![0], vec![1, 2]]),
+                ways,
                 cut: Cut::Swallow,
             });
+            let length = Duration::from_secs(number("REDYNAMO_CUT_SECONDS").unwrap_or(60));
             let began = Instant::now();
-            while began.elapsed() < Duration::from_secs(60) {
+            while began.elapsed() < length {
                 for node in &cluster.nodes {
                     // Alone it says that too few are reachable, or takes it with nobody else.
                     let _ = node
