@@ -19,6 +19,7 @@ mod join;
 mod key_ranges;
 mod laws;
 mod layouts;
+mod made_again;
 mod network;
 mod ownership;
 mod proof;
