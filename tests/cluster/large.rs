@@ -40,6 +40,36 @@ fn fill(wire: &mut Wire) {
 }
 
 #[test]
+fn an_intersection_across_partitions_is_counted_no_further_than_its_limit() {
+    let cluster = Cluster::of(3, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    fill(&mut wire);
+    wire.say("SET text a");
+    wire.call(&["SADD", "few", "member 7", "stranger", "member 10999"]);
+    for (words, count) in [
+        ("SINTERCARD 2 s few", 2),
+        ("SINTERCARD 3 s few none", 0),
+        ("ZINTERCARD 3 z s few", 2),
+        ("ZINTERCARD 2 s z", ELEMENTS),
+        ("ZINTERCARD 2 z s LIMIT 5 LIMIT 0", ELEMENTS),
+        ("ZINTERCARD 2 z s LIMIT 700", 700),
+        ("ZINTERCARD 1 z LIMIT 700", 700),
+    ] {
+        assert_eq!(wire.say(words), Value::Int(count as i64), "{words}");
+    }
+    for words in ["SINTERCARD 2 s z", "ZINTERCARD 3 none z text LIMIT 1"] {
+        assert!(wire.say(words).error().starts_with("WRONGTYPE"), "{words}");
+    }
+    for node in &cluster.nodes {
+        let forwards = || node.figure("redynamo_forwards_total");
+        let before = forwards();
+        assert_eq!(node.wire().say("ZINTERCARD 2 s z LIMIT 1"), Value::Int(1));
+        // The type and size of each, one page, and one look at the other.
+        assert!(forwards() - before <= 6, "{}", forwards() - before);
+    }
+}
+
+#[test]
 fn large_collections_come_whole_and_in_their_place_through_every_node() {
     let cluster = Cluster::of(3, &[]);
     fill(&mut cluster.nodes[0].wire());

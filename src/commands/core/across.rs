@@ -1,5 +1,7 @@
 //! How a command runs when its keys lie in several partitions.
 
+use crate::base::kind::Kind;
+
 /// What becomes of a command whose keys lie in several partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Across {
@@ -49,6 +51,8 @@ pub enum Steps {
     MoveMember,
     /// Combines sets, and stores the result.
     StoreSet(Operation),
+    /// Counts the members that sets, and collections of this kind, have in common.
+    CountCommon(Kind),
     /// Stores members of sorted sets in the first key.
     StoreSorted,
     /// Stores the result of a geo search in the first key.

@@ -131,7 +131,8 @@ pub const TABLE: &[Spec] = &[
     )
     .arity(-3)
     .flags(Flags::MOVABLEKEYS)
-    .keys(Keys::COUNTED),
+    .keys(Keys::COUNTED)
+    .steps(Steps::CountCommon(Kind::Set)),
     write(
         "SINTERSTORE",
         "destination key [key ...]",

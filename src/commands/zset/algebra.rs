@@ -11,7 +11,7 @@ use crate::causality::score::add;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
-use crate::model::look::HeldKind;
+use crate::model::look::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, Look, View, name};
 use crate::resp::Reply;
 
@@ -208,29 +208,34 @@ impl<'a> Asked<'a> {
         let Some((first, others)) = self.inputs.split_first() else {
             return Ok(Vec::new());
         };
-        let mut left: Vec<(Bytes, f64)> = Vec::new();
-        first.each(look, |element, score| {
-            left.push((element.name.clone(), number(first.weight * score)))
-        })?;
         let mut found = Vec::new();
-        let most = if self.limit == 0 {
-            u64::MAX
-        } else {
-            self.limit
+        let Some(held) = first.held else {
+            return Ok(found);
         };
-        'members: for (name, mut score) in left {
-            for other in others {
-                let Some(more) = other.weighted(look, &name)? else {
-                    continue 'members;
-                };
-                score = self.aggregate.of(score, more);
-            }
-            found.push(Scored {
-                member: name::member_of(&name),
-                score,
-            });
-            if found.len() as u64 >= most {
-                break;
+        let mut from = Some(Bytes::new());
+        // A page at a time, so that a limit ends the reading.
+        while let Some(at) = from {
+            let span = Span {
+                from: &at,
+                to: None,
+            };
+            let (elements, next) = look.page(first.key, held, span, PAGE)?;
+            from = next;
+            'members: for element in elements {
+                let mut score = number(first.weight * first.score_of(&element, look.now()));
+                for other in others {
+                    let Some(more) = other.weighted(look, &element.name)? else {
+                        continue 'members;
+                    };
+                    score = self.aggregate.of(score, more);
+                }
+                found.push(Scored {
+                    member: name::member_of(&element.name),
+                    score,
+                });
+                if found.len() as u64 == self.limit {
+                    return Ok(found);
+                }
             }
         }
         Ok(found)

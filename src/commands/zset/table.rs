@@ -3,6 +3,7 @@
 use super::{
     add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
 };
+use crate::base::kind::Kind;
 use crate::commands::core::across::Steps;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
@@ -172,7 +173,8 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns how many members all of several sorted sets have.", "7.0.0", SMALLEST)
         .arity(-3)
         .flags(Flags::MOVABLEKEYS)
-        .keys(Keys::COUNTED),
+        .keys(Keys::COUNTED)
+        .steps(Steps::CountCommon(Kind::Zset)),
     store(
         "ZUNIONSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",

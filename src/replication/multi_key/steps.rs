@@ -6,6 +6,7 @@
 //! dots that were read, so that a write which came in between stays.
 
 mod anew;
+mod intersection;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +49,7 @@ impl Coordinator {
             Steps::SetAllIfNone => self.set_all_if_none(&task).await,
             Steps::MoveMember => self.move_member(&task).await,
             Steps::StoreSet(operation) => self.store_combined(&task, operation).await,
+            Steps::CountCommon(kind) => self.count_common(&task, kind).await,
             Steps::StoreSorted => {
                 self.store_scored(&task, |call, view| zset::to_store(call, view))
                     .await
@@ -560,11 +562,11 @@ impl Coordinator {
     }
 
     /// Runs an ordinary command at its key's coordinator, as one step.
-    pub(super) async fn plain<const N: usize>(
+    pub(super) async fn plain(
         self: &Arc<Self>,
         task: &Task,
         name: &'static str,
-        args: [Bytes; N],
+        args: impl IntoIterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
         let spec = crate::commands::find(name.as_bytes())
             .ok_or_else(|| Finished::not_done("a command is missing"))?;
