@@ -64,12 +64,18 @@ impl Copier<'_> {
 
     /// Corrects all keys that are inexact or stale.
     pub fn recopy(&mut self, primary: &mut Primary, spool: &Spool) -> Result<()> {
-        let with_expiry = primary.is_before_7;
+        let with_expiry = primary.is_before_7();
+        // An unknown command would abort the transaction that reads the expiry. The reply to TYPE lists no groups.
+        let groups = if primary.has_streams() {
+            args!["XINFO", "GROUPS"]
+        } else {
+            args!["TYPE"]
+        };
         self.fetch_each(
             primary,
             spool,
             Table::Inexact,
-            &args!["XINFO", "GROUPS"],
+            &groups,
             |copier, name, fetched| {
                 copier.adjust(
                     name,
@@ -190,7 +196,7 @@ impl Copier<'_> {
             name.key.clone()
         });
         let mut request = vec![args!["SELECT", db.to_string()], args!["MULTI"]];
-        if primary.is_before_7 {
+        if primary.is_before_7() {
             request.extend([
                 args!["TIME"],
                 args!["PTTL", key()],

@@ -18,8 +18,8 @@ pub struct Primary {
     pub entrance: Entrance,
     /// Empty for a single server.
     pub slots: Slots,
-    /// Whether it is older than Redis 7: it has no `PEXPIRETIME`, and sends relative expiries to its replicas.
-    pub is_before_7: bool,
+    /// The first number of its version, if it states one.
+    major: Option<u32>,
     /// The addresses of all nodes of its cluster.
     nodes: Vec<String>,
     /// Kept between uses that went well.
@@ -32,14 +32,13 @@ impl Primary {
         let mut first = Primary {
             entrance: entrance.clone(),
             slots: Vec::new(),
-            is_before_7: false,
+            major: None,
             nodes: Vec::new(),
             idle: None,
         };
         let info = text(&first.ask(&args!["INFO"])?);
-        let major = info_field(&info, "redis_version")
+        first.major = info_field(&info, "redis_version")
             .and_then(|version| version.split('.').next()?.parse().ok());
-        first.is_before_7 = major.is_some_and(|major: u32| major < 7);
         if info_field(&info, "cluster_enabled") == Some("1") {
             first.primaries()
         } else {
@@ -55,7 +54,7 @@ impl Primary {
                 ..self.entrance.clone()
             },
             slots: self.slots.clone(),
-            is_before_7: self.is_before_7,
+            major: self.major,
             nodes: self.nodes.clone(),
             idle: None,
         }
@@ -106,6 +105,15 @@ impl Primary {
         } else {
             format!("{host}:{port}")
         })
+    }
+
+    /// Whether it is older than Redis 7: it has no `PEXPIRETIME`, and sends relative expiries to its replicas.
+    pub fn is_before_7(&self) -> bool {
+        self.major.is_some_and(|major| major < 7)
+    }
+
+    pub fn has_streams(&self) -> bool {
+        self.major.is_none_or(|major| major >= 5)
     }
 
     pub fn is_clustered(&self) -> bool {

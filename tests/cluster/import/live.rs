@@ -218,6 +218,22 @@ fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
     assert_equal(from_ref(&source), &target.nodes[0], &[]);
 }
 
+/// Only commands of Redis 3, so that it also runs with servers that send relative expiries and have no streams.
+#[test]
+fn expiries_that_are_applied_late_are_exact() {
+    let Some(source) = Redis::start(&[]) else {
+        return;
+    };
+    let target = Cluster::of(1, &[]);
+    source.run("HSET session a 1");
+    let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
+    importer.signal("STOP");
+    source.run("EXPIRE session 9000; SETEX token 9000 t; SET lock l PX 9000000");
+    importer.signal("CONT");
+    importer.switch();
+    assert_equal(from_ref(&source), &target.nodes[0], &[]);
+}
+
 #[test]
 fn flushes_and_new_snapshots_remove_only_what_was_imported() {
     let Some(source) = Redis::start(&["--repl-backlog-size", "16kb"]) else {
