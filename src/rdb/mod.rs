@@ -2,9 +2,9 @@
 //!
 //! [`SnapshotReader`] streams a snapshot key by key and each value item by item; [`DumpPayload`] does so for one dumped value.
 //!
-//! The reader is our own because neither published crate reads what current servers write. `rdb` 0.4 builds each value
-//! in memory, drops the expiry of hash fields and refuses the files of Redis 8.8 and Valkey 9. `librdb` 0.2 refuses those
-//! of Valkey 9, needs a newer Rust than we do, and would parse the payloads of clients in C.
+//! The reader is our own because neither of two candidates reads all that current servers write. `rdb` 0.4 skips streams,
+//! drops the expiry of hash fields, builds each value in memory and refuses the files of Redis 8.8 and Valkey 9. `librdb` 0.2
+//! refuses those of Valkey 9, needs a newer Rust than we do, and would parse the payloads of clients in C. Neither writes RDB.
 
 mod foreign;
 mod input;
