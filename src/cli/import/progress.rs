@@ -48,10 +48,32 @@ impl ImportProgress {
     }
 }
 
+/// The bytes done and in all of each primary, as last seen in one stage.
+#[derive(Default)]
+struct StageTally(Vec<(u64, u64)>);
+
+impl StageTally {
+    /// A primary that has left the stage counts as complete, or the bar would jump back.
+    fn sum(&mut self, all: &[ImportProgress], stage: ImportStage) -> (u64, u64) {
+        self.0.resize(all.len(), (0, 0));
+        for (seen, one) in self.0.iter_mut().zip(all) {
+            *seen = if one.stage == stage {
+                (one.done, one.total)
+            } else {
+                (seen.0.max(seen.1), seen.1)
+            };
+        }
+        self.0
+            .iter()
+            .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+    }
+}
+
 pub struct Display<'a> {
     job: &'a Job,
     /// The stage of the slowest primary.
     pub stage: ImportStage,
+    tally: StageTally,
     has_suspects: bool,
     printed: (String, Instant),
 }
@@ -64,6 +86,7 @@ impl<'a> Display<'a> {
         Display {
             job,
             stage: ImportStage::Waiting,
+            tally: StageTally::default(),
             has_suspects: false,
             printed: (String::new(), Instant::now()),
         }
@@ -74,6 +97,7 @@ impl<'a> Display<'a> {
         let stage = all.iter().map(|one| one.stage).min().unwrap_or_default();
         if std::mem::replace(&mut self.stage, stage) != stage {
             self.job.bar.reset();
+            self.tally = StageTally::default();
             if stage == ImportStage::CaughtUp {
                 self.job.say(CAUGHT_UP);
             }
@@ -97,12 +121,8 @@ impl<'a> Display<'a> {
         self.job.bar.set_message(line);
     }
 
-    fn status(&self, all: &[ImportProgress]) -> String {
-        let slowest = || all.iter().filter(|one| one.stage == self.stage);
-        let (done, total) = (
-            slowest().map(|one| one.done).sum(),
-            slowest().map(|one| one.total).sum(),
-        );
+    fn status(&mut self, all: &[ImportProgress]) -> String {
+        let (done, total) = self.tally.sum(all, self.stage);
         let bar = &self.job.bar;
         bar.set_length(if total == 0 && self.stage < ImportStage::Following {
             u64::MAX
@@ -139,5 +159,23 @@ impl<'a> Display<'a> {
                 format!("Following: {keys} keys, {changes} changes{lag}")
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_primary_that_has_finished_its_snapshot_still_counts() {
+        let mut all = vec![ImportProgress::default(); 2];
+        for (one, done) in all.iter_mut().zip([90, 10]) {
+            one.begin(ImportStage::Copying, 100);
+            one.done = done;
+        }
+        let mut tally = StageTally::default();
+        assert_eq!(tally.sum(&all, ImportStage::Copying), (100, 200));
+        all[0].begin(ImportStage::Following, 0);
+        assert_eq!(tally.sum(&all, ImportStage::Copying), (110, 200));
     }
 }
