@@ -63,23 +63,34 @@ def await_replica(node):
         time.sleep(0.1)
 
 
+def exported_digest(stack, binary, node, directory):
+    """Of the data that a Redis has after it has loaded an export."""
+    file = directory / "dump.rdb"
+    before = cpu_seconds(node)
+    subprocess.run([binary, "export", file, "--port", str(node.port)], check=True)
+    print(f"CPU of the node: {cpu_seconds(node) - before:.1f} s")
+    subprocess.run(["redis-check-rdb", file], check=True, capture_output=True)
+    loaded = start_redis(stack, directory)
+    assert nodes.ask(loaded, "DBSIZE") == nodes.ask(node.port, "DBSIZE")
+    return nodes.ask(loaded, "DEBUG DIGEST")
+
+
 def export(binary, keys):
     with contextlib.ExitStack() as stack:
         node, directory = start_node(stack, binary)
+        original = start_redis(stack, directory, "--dbfilename", "original.rdb")
         for at, command in enumerate(MIX):
-            load(node.port, command.replace(":", f":{at}:"), keys // len(MIX), 10**9)
+            load(original, command.replace(":", f":{at}:"), keys // len(MIX), 10**9)
+        nodes.ask(original, "SAVE")
+        subprocess.run([binary, "import", "original.rdb", "--port", str(node.port)], check=True, cwd=directory)
+        assert exported_digest(stack, binary, node, directory) == nodes.ask(original, "DEBUG DIGEST")
+        print("The file and the Redis that the keys came from have the same digest", flush=True)
         replica = start_replica(stack, directory, node)
         for command in MIX:
             load(node.port, command, 20_000, 1000)
         await_replica(node)
-        before = cpu_seconds(node)
-        subprocess.run([binary, "export", directory / "dump.rdb", "--port", str(node.port)], check=True)
-        print(f"CPU of the node: {cpu_seconds(node) - before:.1f} s")
-        subprocess.run(["redis-check-rdb", directory / "dump.rdb"], check=True, capture_output=True)
-        loaded = start_redis(stack, directory)
-        assert nodes.ask(loaded, "DBSIZE") == nodes.ask(node.port, "DBSIZE")
-        assert nodes.ask(loaded, "DEBUG DIGEST") == nodes.ask(replica, "DEBUG DIGEST")
-        print("The file and a replica that joined under load have the same digest")
+        assert exported_digest(stack, binary, node, directory) == nodes.ask(replica, "DEBUG DIGEST")
+        print("The file and a replica that joined under load have the same digest", flush=True)
 
 
 def write_cost(binary, followed):
@@ -102,7 +113,7 @@ def main():
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--runs", type=int, default=5)
     options = parser.parse_args()
-    export(options.binary, options.keys)
+    export(os.path.abspath(options.binary), options.keys)
     cases = {"no replica": (options.binary, False), "one replica": (options.binary, True)}
     if options.before:
         cases["the older build"] = (options.before, False)
