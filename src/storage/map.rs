@@ -10,6 +10,8 @@ use bytes::Bytes;
 
 /// Bytes for the block cache, and again for the write buffer.
 const MEMORY: u64 = 8 << 20;
+/// From this many rows on, a table of their own is worth its syncs.
+const ROWS_OF_TABLE: usize = 4096;
 
 /// After a crash it holds the changes up to some point, at least up to the last [`DiskMap::sync`].
 /// Keys have between 1 and [`crate::base::limits::MAX_ROW_KEY_BYTES`] bytes.
@@ -50,6 +52,24 @@ impl DiskMap {
         self.rows.insert(key, value).map_err(failed)
     }
 
+    /// Sets many keys. Written as one sorted table, they avoid the write buffer, where each costs several cache misses.
+    pub fn put_all(&self, mut rows: Vec<(Vec<u8>, Vec<u8>)>) -> io::Result<()> {
+        if rows.len() < ROWS_OF_TABLE {
+            return rows
+                .iter()
+                .try_for_each(|(key, value)| self.put(key, value));
+        }
+        // The last value of a key counts, and a table takes each key once.
+        rows.reverse();
+        rows.sort_by(|one, other| one.0.cmp(&other.0));
+        rows.dedup_by(|next, first| next.0 == first.0);
+        let mut table = self.rows.start_ingestion().map_err(failed)?;
+        rows.into_iter()
+            .try_for_each(|(key, value)| table.write(key, value))
+            .and_then(|()| table.finish())
+            .map_err(failed)
+    }
+
     /// Removes a key.
     pub fn remove(&self, key: &[u8]) -> io::Result<()> {
         self.rows.remove(key).map_err(failed)
@@ -87,5 +107,32 @@ fn failed(error: Error) -> io::Error {
         Error::Io(error) | Error::Storage(::fjall::LsmError::Io(error)) => error,
         Error::Poisoned => io::Error::other("a write failed; is the disk full?"),
         other => io::Error::other(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_that_are_put_together_keep_their_place_among_other_writes() {
+        for count in [3, 2 * ROWS_OF_TABLE] {
+            let dir = tempfile::tempdir().unwrap();
+            let map = DiskMap::open(dir.path()).unwrap();
+            let key = |number: usize| number.to_string().into_bytes();
+            map.put(&key(0), b"before").unwrap();
+            map.put(b"other", b"before").unwrap();
+            let mut rows: Vec<_> = (0..count).map(|at| (key(at), b"first".to_vec())).collect();
+            rows.push((key(1), b"second".to_vec()));
+            map.put_all(rows).unwrap();
+            map.put(&key(2), b"after").unwrap();
+            map.flush().unwrap();
+            drop(map);
+            let map = DiskMap::open(dir.path()).unwrap();
+            let values = [key(0), key(1), key(2), b"other".to_vec()];
+            let values = values.map(|key| map.get(&key).unwrap().unwrap());
+            assert_eq!(values, ["first", "second", "after", "before"]);
+            assert_eq!(map.range(b"0", b"z").count(), count + 1);
+        }
     }
 }

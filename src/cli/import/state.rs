@@ -11,6 +11,8 @@ use crate::storage::map::DiskMap;
 
 /// A deadline or offset that is never reached.
 pub const NEVER: u64 = u64::MAX;
+/// Most bytes of notes that wait for the next checkpoint.
+const DEFERRED_BYTES: usize = 4 << 20;
 
 /// A key of the target.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -53,6 +55,17 @@ pub struct Note {
     pub copied_at: u64,
     /// Up to this offset its expiry and group counters may differ from the source's.
     pub inexact_until: u64,
+}
+
+impl Note {
+    fn pack(self) -> Vec<u8> {
+        pack([
+            self.deadline,
+            self.field_deadline,
+            self.copied_at,
+            self.inexact_until,
+        ])
+    }
 }
 
 impl Default for Note {
@@ -102,6 +115,9 @@ pub struct State {
     map: DiskMap,
     /// Names that are not in the ledger yet.
     unlisted: Vec<u8>,
+    /// Notes that are not in the map yet, and their size.
+    deferred: Vec<(Vec<u8>, Vec<u8>)>,
+    deferred_bytes: usize,
 }
 
 fn row(table: Table, name: &Name) -> Vec<u8> {
@@ -129,6 +145,8 @@ impl State {
             dir: dir.to_owned(),
             map: DiskMap::open(&dir.join("map"))?,
             unlisted: Vec::new(),
+            deferred: Vec::new(),
+            deferred_bytes: 0,
         })
     }
 
@@ -168,6 +186,7 @@ impl State {
     }
 
     pub fn save(&mut self, at: &Checkpoint) -> io::Result<()> {
+        self.write_deferred()?;
         let numbers = [
             at.phase as u64,
             at.position,
@@ -186,7 +205,7 @@ impl State {
         self.flush()
     }
 
-    /// Makes everything survive the end of the process.
+    /// Makes everything but the deferred notes survive the end of the process.
     pub fn flush(&mut self) -> io::Result<()> {
         if !self.unlisted.is_empty() {
             let names = std::mem::take(&mut self.unlisted);
@@ -268,13 +287,23 @@ impl State {
     }
 
     pub fn set_note(&self, name: &Name, note: Note) -> io::Result<()> {
-        let numbers = [
-            note.deadline,
-            note.field_deadline,
-            note.copied_at,
-            note.inexact_until,
-        ];
-        self.map.put(&row(Table::Notes, name), &pack(numbers))
+        self.map.put(&row(Table::Notes, name), &note.pack())
+    }
+
+    /// Sets a note by the next [`State::save`], for much less. Until then the key's note must be neither read nor set.
+    pub fn defer_note(&mut self, name: &Name, note: Note) -> io::Result<()> {
+        let (key, value) = (row(Table::Notes, name), note.pack());
+        self.deferred_bytes += key.len() + value.len();
+        self.deferred.push((key, value));
+        if self.deferred_bytes >= DEFERRED_BYTES {
+            self.write_deferred()?;
+        }
+        Ok(())
+    }
+
+    fn write_deferred(&mut self) -> io::Result<()> {
+        self.deferred_bytes = 0;
+        self.map.put_all(std::mem::take(&mut self.deferred))
     }
 
     /// Adds a key to the ledger, which costs far less than a row of its own.

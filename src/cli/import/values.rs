@@ -81,7 +81,12 @@ impl Copier<'_> {
             inexact_until: 0,
         };
         if note != Note::default() && (self.job.is_live() || self.postpones) {
-            self.state.set_note(name, note)?;
+            if self.is_first_pass {
+                // A snapshot has each key once, and a run that continues writes the keys after the checkpoint again.
+                self.state.defer_note(name, note)?;
+            } else {
+                self.state.set_note(name, note)?;
+            }
         }
         Ok(true)
     }
