@@ -51,7 +51,8 @@ pub struct Value {
     pub data: Bytes,
     /// When it expires, in milliseconds since the Unix epoch.
     pub deadline: Option<u64>,
-    /// The write that last reset the time to live; none when it is this one. APPEND and kin carry it on.
+    /// The write that last reset the time to live; none when it is this one. APPEND and kin carry it on. An overwritten element of
+    /// a small hash or set has a made-up dot here, which no other write has: see `model::order`.
     pub generation: Option<Dot>,
     /// The sums of counter shares that this value replaced.
     pub seen: Seen,

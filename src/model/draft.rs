@@ -21,6 +21,7 @@ pub use self::collections::WALKED;
 use super::delta::Delta;
 use super::image::Image;
 use super::look::Look;
+use super::order;
 use super::row::RowKey;
 use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
 use super::visible::Visible;

@@ -3,7 +3,7 @@
 //! rely.
 //!
 //! Integers of a set stand in their own order, members of a sorted set in that of their scores, and all others as they were put,
-//! as far as [`order`] tells. Hence the one difference from Redis: a field that is written anew goes to the end.
+//! as far as [`order`] tells.
 
 use bytes::Bytes;
 
@@ -12,11 +12,10 @@ use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::model::look::HeldKind;
+pub use crate::model::order::MOST;
 use crate::model::{Element, Fault, Look, order};
 
-/// Most elements of a set or hash that Redis may keep in one piece.
-pub const MOST: u64 = 512;
-/// That limit for a sorted set, and for a set that holds more than integers.
+/// Most elements that Redis keeps in one piece of a sorted set, and of a set that holds more than integers.
 const MOST_SORTED: u64 = 128;
 /// Longest of them, in bytes.
 const LONGEST: usize = 64;
@@ -110,6 +109,49 @@ mod tests {
             );
         }
         assert_eq!(words(one.run("HKEYS h")), words(other.run("HKEYS h")));
+    }
+
+    #[test]
+    fn an_overwritten_field_keeps_its_place_and_an_ended_one_does_not() {
+        let mut replica = TestReplica::new(1);
+        replica.run("HSET h zeta 1 alpha 2 mid 3 last 4");
+        for line in [
+            "HSET h zeta 5",
+            "HINCRBYFLOAT h zeta 0.5",
+            "HSET h zeta 6",
+            "HSETEX h KEEPTTL FIELDS 1 zeta 7",
+            "HSETEX h PX 100 FIELDS 1 alpha 8",
+        ] {
+            replica.run(line);
+            let fields = words(replica.run("HKEYS h"));
+            assert_eq!(fields, ["zeta", "alpha", "mid", "last"], "{line}");
+        }
+        replica.now += 200;
+        replica.run("HSET h alpha 9");
+        let fields = words(replica.run("HKEYS h"));
+        assert_eq!(fields, ["zeta", "mid", "last", "alpha"]);
+    }
+
+    #[test]
+    fn a_member_that_is_added_again_keeps_its_place() {
+        let mut replica = TestReplica::new(1);
+        replica.run("SADD s zeta alpha mid");
+        replica.run("SADD s new zeta");
+        let members = words(replica.run("SMEMBERS s"));
+        assert_eq!(members, ["zeta", "alpha", "mid", "new"]);
+    }
+
+    #[test]
+    fn a_field_that_keeps_its_place_escapes_a_concurrent_expiry() {
+        let (mut one, mut other) = (TestReplica::new(1), TestReplica::new(2));
+        one.run("HSET h f first");
+        one.run("HSET h f second");
+        one.tell(&mut other);
+        other.run("HPEXPIRE h 100 FIELDS 1 f");
+        one.run("HSET h f third");
+        other.tell(&mut one);
+        one.now += 200;
+        assert_eq!(words(one.run("HVALS h")), ["third"]);
     }
 
     #[test]

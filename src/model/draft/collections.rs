@@ -81,9 +81,18 @@ impl Draft<'_> {
         data: Bytes,
         ttl: Ttl,
     ) -> Result<bool, Fault> {
+        // A place takes bytes in the row, so it is kept only where readers see it.
+        let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
+            let head_at = self.locate(key)?;
+            let touched = self.touch(head_at);
+            part_of(&mut self.touched[touched].parts, kind).count <= order::MOST
+        };
         self.change(key, kind.tag(), name, |edit| {
             let new = edit.visible().is_none();
-            edit.set(data, ttl);
+            match ttl {
+                Ttl::Set(deadline) if is_ordered && !new => edit.set_in_place(data, deadline),
+                _ => edit.set(data, ttl),
+            }
             new
         })
     }

@@ -30,6 +30,19 @@ impl Edit<'_> {
         );
     }
 
+    /// Overwrites a row that is there, which keeps its place in the order of insertion.
+    pub(super) fn set_in_place(&mut self, data: Bytes, deadline: Deadline) {
+        let next = Dot::new(self.context.actor, self.context.counter + 1);
+        let generation = order::generation_in_place(&self.row.cell, next);
+        let value = Value {
+            data,
+            deadline: deadline.ms(),
+            generation,
+            seen: self.replace(|_| true),
+        };
+        self.write_until(deadline, Payload::Value(value));
+    }
+
     pub(super) fn amend(&mut self, data: Bytes) {
         let Some((winner, mut stamp)) = self.winner_among_siblings() else {
             return self.set(data, Ttl::Keep);
