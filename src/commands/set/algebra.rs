@@ -10,7 +10,7 @@ use crate::causality::expiry::Deadline;
 pub use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::commands::elements::member_of;
+use crate::commands::elements::{member_of, piece};
 use crate::model::look::HeldKind;
 use crate::model::{Draft, Element, Fault, Look, Ttl, View};
 use crate::resp::Reply;
@@ -29,7 +29,10 @@ pub(super) fn sdiff(call: &Call, view: &mut View) -> Answer {
 
 fn show(call: &Call, view: &mut View, operation: Operation) -> Answer {
     let keys = call.args.get(1..).unwrap_or_default();
-    let elements = combine(view, keys, operation, u64::MAX)?;
+    let mut elements = combine(view, keys, operation, u64::MAX)?;
+    if elements.len() as u64 <= piece::MOST {
+        piece::arrange(Kind::Set, &mut elements, view.now());
+    }
     Ok(Reply::Set(
         elements
             .iter()
