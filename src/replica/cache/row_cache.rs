@@ -16,14 +16,14 @@
 
 mod ranges;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher};
 use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quick_cache::unsync::Cache;
 use quick_cache::{Lifecycle, Weighter};
 use smallvec::SmallVec;
@@ -71,7 +71,35 @@ pub struct RowCache {
 
 /// A shard of the cache, aligned to its own CPU cache lines.
 #[repr(align(128))]
-struct Shard(RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>);
+struct Shard {
+    rows: RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>,
+    /// The rows that were removed last, oldest first, each with the submission that removed it.
+    removed: Mutex<VecDeque<(u128, Ticket)>>,
+}
+
+/// Removed rows that a shard goes on knowing as absent: locks and the like are soon written again.
+const REMOVED_KEPT: usize = 32;
+
+impl Shard {
+    /// Notes a removed row, and lets go of earlier ones whose removal the store has. Else an empty database would fill the
+    /// cache in time.
+    fn note_removed(&self, hash: u128, ticket: Ticket, committed: Ticket) {
+        let mut removed = self.removed.lock();
+        removed.push_back((hash, ticket));
+        while removed.len() > REMOVED_KEPT
+            && let Some(&(hash, ticket)) = removed.front()
+            && ticket <= committed
+        {
+            removed.pop_front();
+            // It may have been written since, and removed once more.
+            let is_gone = |entry: &Entry| entry.cell.is_blank() && entry.ticket <= committed;
+            self.rows.write().remove_if(&hash, is_gone);
+        }
+        if removed.capacity() > 8 * removed.len().max(REMOVED_KEPT) {
+            removed.shrink_to_fit();
+        }
+    }
+}
 
 /// Rows that are prefetched together.
 pub(super) const AT_ONCE: usize = 16;
@@ -166,14 +194,15 @@ impl RowCache {
         let count = (items / SHARD_ROWS).clamp(1, SHARDS).next_power_of_two();
         let items = items / count;
         let bytes = bytes / count as u64;
-        let shard = |_| {
-            Shard(RwLock::new(Cache::with(
+        let shard = |_| Shard {
+            rows: RwLock::new(Cache::with(
                 items,
                 bytes,
                 CellWeight,
                 Folded,
                 keeper.clone(),
-            )))
+            )),
+            removed: Mutex::default(),
         };
         let shards = (0..count).map(shard).collect();
         RowCache {
@@ -213,16 +242,20 @@ impl RowCache {
 
     /// Like [`RowCache::put`], for a caller that already has the row's hash.
     pub fn put_at(&self, hash: u128, cell: Arc<Cell>, ticket: Ticket) {
-        let entry = Entry { cell, ticket };
+        // Without a ticket a blank cell says that a reader found nothing.
+        let is_removal = cell.is_blank() && ticket > Ticket(0);
         if let Some(shard) = self.shard(hash) {
-            shard.0.write().insert(hash, entry);
+            shard.rows.write().insert(hash, Entry { cell, ticket });
+            if is_removal {
+                shard.note_removed(hash, ticket, self.committer.committed());
+            }
         }
     }
 
     /// Prefetches rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
     pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
-        let locked = |hash: u128| Some((hash, self.shard(hash)?.0.try_read()?));
+        let locked = |hash: u128| Some((hash, self.shard(hash)?.rows.try_read()?));
         let shards: SmallVec<[_; AT_ONCE]> = hashes.filter_map(locked).collect();
         let entries: SmallVec<[&Entry; AT_ONCE]> = shards
             .iter()
@@ -261,7 +294,7 @@ impl RowCache {
     pub fn weight(&self) -> u64 {
         self.shards
             .iter()
-            .map(|shard| shard.0.read().weight())
+            .map(|shard| shard.rows.read().weight())
             .sum()
     }
 
@@ -270,7 +303,7 @@ impl RowCache {
         let bytes = bytes / self.shards.len() as u64;
         self.shards
             .iter()
-            .for_each(|shard| shard.0.write().set_capacity(bytes));
+            .for_each(|shard| shard.rows.write().set_capacity(bytes));
     }
 
     /// Point reads that were answered from memory since the start.
@@ -305,7 +338,7 @@ impl RowCache {
         let Some(shard) = self.shard(hash) else {
             return read_stored(store, row);
         };
-        let known = shard.0.read().get(&hash).cloned();
+        let known = shard.rows.read().get(&hash).cloned();
         if let Some(entry) = known {
             // After a failure nobody may see what the store never got.
             if self.committer.has_failed() && entry.ticket > self.committer.committed() {
@@ -575,6 +608,28 @@ mod tests {
         (0..20_000u64).for_each(|n| cache.put(&n.to_be_bytes(), cell(n), Ticket(0)));
         assert!(!cache.is_complete());
         assert!(cache.weight() <= 1 << 20);
+    }
+
+    #[test]
+    fn a_removed_row_leaves_once_the_store_has_its_removal_unless_it_was_written_again() {
+        let cache = cache(1 << 20);
+        let shard = &cache.shards[0];
+        let remove = |hash: u128, ticket, committed| {
+            let entry = Entry {
+                cell: Arc::default(),
+                ticket: Ticket(ticket),
+            };
+            shard.rows.write().insert(hash, entry);
+            shard.note_removed(hash, Ticket(ticket), Ticket(committed));
+        };
+        (0..100).for_each(|hash| remove(hash, 1, 0));
+        assert_eq!(shard.rows.read().len(), 100, "the store still has them");
+        cache.put_at(0, cell(1), Ticket(1));
+        remove(1, 2, 0);
+        remove(100, 2, 1);
+        let held = [0, 1, 2].map(|hash| shard.rows.read().peek(&hash).is_some());
+        assert_eq!(held, [true, true, false]);
+        assert!(cache.is_complete());
     }
 
     #[test]
