@@ -36,6 +36,7 @@ With --tls everything is encrypted, with throw-away certificates in tls/ of the 
 /// What stands below the help of subcommands that ask a node.
 pub(super) const LOGIN: &str = "\
 As with redis-cli, here and in all subcommands that ask a node:
+  -h HOST -p PORT -a PASSWORD                       the node to ask
   --user NAME --pass PASSWORD                       log in as an ACL user
   --tls --cacert FILE [--cert FILE --key FILE]      speak TLS";
 
@@ -119,6 +120,12 @@ pub(super) fn unknown(word: &str) -> String {
         .chain([SETTINGS])
         .chain(PAGES.iter().map(|(name, _)| *name));
     let meant = match nearest_of(&word.to_ascii_lowercase(), known) {
+        _ if matches!(word, "start" | "run" | "serve") => {
+            "'redynamo' alone starts a node".to_owned()
+        }
+        _ if matches!(word, "stop" | "shutdown") => {
+            "'redis-cli shutdown' or SIGTERM stops a node".to_owned()
+        }
         Some(page) if page == SETTINGS || page.starts_with("Redynamo") => {
             format!("Did you mean 'redynamo help {page}'?")
         }

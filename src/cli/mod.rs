@@ -35,7 +35,8 @@ use crate::tls::TlsError;
 const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 /// Flags of redis-cli, and the settings that they stand for.
-const REDIS_CLI_FLAGS: [(&str, &str); 7] = [
+const REDIS_CLI_FLAGS: [(&str, &str); 8] = [
+    ("--host", "--bind"),
     ("-p", "--port"),
     ("-a", "--requirepass"),
     ("--pass", "--requirepass"),
@@ -166,6 +167,7 @@ pub fn read(
     if words.get(1).is_some_and(|word| names_a_server(word)) {
         words.remove(1);
     }
+    spell_out_host(&mut words);
     let matches = command().try_get_matches_from(words)?;
     match matches.subcommand() {
         Some(("local", matches)) => {
@@ -270,6 +272,20 @@ fn names_a_server(word: &OsStr) -> bool {
         || Path::new(word)
             .file_name()
             .is_some_and(|name| name == "redis-server" || name == "valkey-server")
+}
+
+/// In subcommands that ask a node, `-h HOST` names that node, as for redis-cli. Taken for a call for help, it would let a health
+/// check succeed without asking anybody.
+fn spell_out_host(words: &mut [OsString]) {
+    let asks = |name: &OsString| name != "local" && command().find_subcommand(name).is_some();
+    if !words.get(1).is_some_and(asks) {
+        return;
+    }
+    for at in 3..words.len() {
+        if words[at - 1] == "-h" && !words[at].as_encoded_bytes().starts_with(b"-") {
+            words[at - 1] = "--bind".into();
+        }
+    }
 }
 
 /// Takes a flag out; says whether it was there.

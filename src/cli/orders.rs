@@ -156,9 +156,27 @@ impl Order {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(error) => {
-                eprintln!("{}", error.to_string().trim_start_matches("ERR "));
+                eprintln!("{}", self.complaint(&error));
                 ExitCode::FAILURE
             }
+        }
+    }
+
+    /// What went wrong. A node that does not understand the words does not say which it wants, so that is added.
+    fn complaint(&self, error: &io::Error) -> String {
+        let error = error.to_string();
+        let error = error.trim_start_matches("ERR ");
+        let is_misspelled =
+            error == "syntax error" || error.starts_with("wrong number of arguments");
+        let own = CHANGES
+            .iter()
+            .chain(QUESTIONS)
+            .find(|(name, ..)| self.words.first().is_some_and(|word| word == name));
+        match own {
+            Some((name, words, _)) if is_misspelled => {
+                format!("{error}\nUsage: redynamo {name} {words}")
+            }
+            _ => error.to_owned(),
         }
     }
 

@@ -534,13 +534,13 @@ impl LayoutChanges {
             Wish::Replace { gone, by } => {
                 let place = next
                     .place_of(*gone)
-                    .ok_or("whoever is to be replaced owns nothing")?;
+                    .ok_or("the node to be replaced owns nothing: name the dead node first, then the new one")?;
                 if next
                     .members
                     .get(by)
                     .is_none_or(|member| next.state_of(member) != MemberState::Up)
                 {
-                    return Err("whoever is to take its place is no member".into());
+                    return Err("the node that is to take its place is no member".into());
                 }
                 let mut subjects = self.note_removal(next, *gone)?;
                 next.wish(*by, Some(place));

@@ -26,7 +26,13 @@ pub const COLUMNS: [Column; 11] = [
     }),
     ("DATA", |_, own| bytes(own.number("storage_disk_bytes"))),
     ("DISK FREE", |_, own| {
-        share(own.number("disk_free_bytes") / own.number("disk_size_bytes").max(1.0))
+        // A node that has just started has not looked at its disk yet.
+        let size = own.number("disk_size_bytes");
+        if size > 0.0 {
+            share(own.number("disk_free_bytes") / size)
+        } else {
+            "-".to_owned()
+        }
     }),
     ("HINTS", |_, own| own.text("hints").to_owned()),
     ("UNVERIFIED", |_, own| {
@@ -234,6 +240,9 @@ mod tests {
             .info
             .retain(|name, _| !name.starts_with("db"));
         assert!(text(&survey).contains(" 0 keys"), "{}", text(&survey));
+        let unmeasured = &mut survey.nodes[0].own.as_mut().unwrap().info;
+        unmeasured.retain(|name, _| !name.starts_with("disk_"));
+        assert!(!text(&survey).contains(" 0 %"), "{}", text(&survey));
         survey.nodes[1].own = Err("it refuses".into());
         survey.nodes[1].opinion = "dead".into();
         let shown = text(&survey);
