@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::glob;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -18,13 +18,14 @@ use crate::cluster::ClusterView;
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::core::spec::ClusterCall;
 use crate::env::blocking;
-use crate::model::RowKey;
+use crate::model::{Delta, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::write::fan_out::{FanOutResult, Under};
+use crate::replication::write::fan_out::{FanOut, FanOutResult, Under};
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
+use crate::storage::Ticket;
 
 /// Keys that one step of a scan of everything asks for.
 const PAGE: u32 = 10_000;
@@ -33,6 +34,14 @@ const PAGE: u32 = 10_000;
 /// every region's owners. A client that empties a database waits for that rather than not know
 /// whether it is empty.
 const CLEARING: u32 = 15;
+
+/// The clear of a region on its way to the replicas, with what it takes to send it again.
+struct Clearing {
+    delta: Delta,
+    under: Under,
+    ticket: Ticket,
+    fan_out: FanOut,
+}
 
 /// Which partitions a sweep goes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -485,54 +494,93 @@ impl Coordinator {
                 deposed.push(*region);
                 continue;
             }
-            let tell = |delta| {
-                self.replicate_to_slots(
-                    &replica_slots,
-                    delta,
-                    Under {
-                        term,
-                        stand_ins_look: false,
-                        exact: false,
-                    },
-                    false,
-                )
+            let under = Under {
+                term,
+                stand_ins_look: false,
+                exact: false,
+            };
+            let tell = |delta: Delta| {
+                let fan_out = self.replicate_to_slots(&replica_slots, delta.clone(), under, false);
+                (delta, fan_out)
             };
             let cleared = self
                 .replica
                 .clear(*region, tell)
                 .map_err(|fault| fault.to_string())?;
             match cleared {
-                Some((ticket, mut fan_out)) => {
+                Some((ticket, (delta, mut fan_out))) => {
                     fan_out.commit_here(self, self.replica_slot_here(&replica_slots), ticket);
-                    clearing.push((*region, fan_out));
+                    clearing.push(Clearing {
+                        delta,
+                        under,
+                        ticket,
+                        fan_out,
+                    });
                 }
                 None => empty.extend(term.filter(|_| strict).map(|term| (*region, term))),
             }
         }
         deposed.extend(self.not_surely_empty(&empty).await);
-        for (region, mut fan_out) in clearing {
-            let need = self
-                .quorums
-                .write_all(region.db, self.view.load().ring.owner_count(region));
-            match fan_out.await_acks(self, need, deadline).await {
-                FanOutResult::Enough => self.finish_fan_out(fan_out),
-                FanOutResult::Doubted => {
-                    fan_out
-                        .deposed()
-                        .into_iter()
-                        .for_each(|term| self.terms.adopt(region.partition, term));
-                    deposed.push(region);
-                }
-                FanOutResult::Short => {
-                    let have = fan_out.have(0, need.strict);
-                    return Err(format!(
-                        "{have} of {} replicas cleared {region} in time",
-                        need.replicas
-                    ));
+        deposed.extend(self.await_clears(clearing, deadline).await?);
+        Ok(deposed)
+    }
+
+    /// Waits until enough replicas have each clear; answers the regions of which this node was deposed.
+    ///
+    /// A peer that stalls under load loses its link, and with it the answers. So for one timeout after the first failure the
+    /// same clears are sent again, which hides nothing that was written since.
+    async fn await_clears(
+        self: &Arc<Self>,
+        mut clearing: Vec<Clearing>,
+        deadline: Instant,
+    ) -> Result<Vec<Region>, String> {
+        let mut deposed = Vec::new();
+        let mut give_up_at = None;
+        let mut tried = 0u32;
+        loop {
+            let mut short = Vec::new();
+            for mut one in clearing {
+                let region = one.delta.region;
+                let need = self
+                    .quorums
+                    .write_all(region.db, self.view.load().ring.owner_count(region));
+                match one.fan_out.await_acks(self, need, deadline).await {
+                    FanOutResult::Enough => self.finish_fan_out(one.fan_out),
+                    FanOutResult::Doubted => {
+                        one.fan_out
+                            .deposed()
+                            .into_iter()
+                            .for_each(|term| self.terms.adopt(region.partition, term));
+                        deposed.push(region);
+                    }
+                    FanOutResult::Short => {
+                        let now = Instant::now();
+                        if now >= *give_up_at.get_or_insert(deadline.min(now + self.timeout)) {
+                            let have = one.fan_out.have(0, need.strict);
+                            return Err(format!(
+                                "{have} of {} replicas cleared {region} in time",
+                                need.replicas
+                            ));
+                        }
+                        short.push(one);
+                    }
                 }
             }
+            if short.is_empty() {
+                return Ok(deposed);
+            }
+            // Few and long pauses: each round may leave a hint for every region.
+            sleep(self.timeout / 16 * (1 << tried.min(3))).await;
+            tried += 1;
+            for one in &mut short {
+                let replica_slots = self.view.load().replica_slots(one.delta.region);
+                one.fan_out =
+                    self.replicate_to_slots(&replica_slots, one.delta.clone(), one.under, false);
+                one.fan_out
+                    .commit_here(self, self.replica_slot_here(&replica_slots), one.ticket);
+            }
+            clearing = short;
         }
-        Ok(deposed)
     }
 
     /// Of the regions that are empty here, those whose term the other owners do not confirm. A
