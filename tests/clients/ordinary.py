@@ -7,10 +7,12 @@ import contextlib
 import os
 import pathlib
 import re
+import signal
 import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 
 import nodes
@@ -25,7 +27,8 @@ FILES = {
     "capitals and tabs": SETTINGS.upper().replace(" ", "\t").encode(),
     "directives of Valkey": SETTINGS.encode() + b"dual-channel-replication-enabled no\nhide-user-data-from-log yes\n",
 }
-WORDS = {"help": (0, "redynamo local 3"), "version": (0, "redynamo v="), "statsu": (1, "Did you mean 'redynamo status'?")}
+WORDS = {"help": (0, "redynamo local 3"), "version": (0, "redynamo v="), "statsu": (1, "Did you mean 'redynamo status'?"),
+         "stop": (1, "redis-cli shutdown"), "start": (1, "alone starts a node")}
 
 
 def main():
@@ -33,7 +36,10 @@ def main():
     cases += [(f"redynamo {word}", word_is_answered, word, *answer) for word, answer in WORDS.items()]
     for function in [compose_command, include_flag, eviction_policy, relative_logfile, admin_port_taken, wait_for_a_node,
                      local_without_a_count, health_of_a_full_disk, average_ttl, keepalive_probes, moved_to_ipv6,
-                     entries_read, scan_count, cached_cardinality, debug_sleep, active_expire, events_of_a_script]:
+                     entries_read, scan_count, cached_cardinality, debug_sleep, active_expire, events_of_a_script,
+                     daemonize, host_flag, missing_words, status_without_keys, transfers_after_a_join, advice_for_a_dead_node,
+                     control_group, moving_to_ipv6, keys_that_end_at_once, memory_after_unlink, unsynced_journal,
+                     order_of_fields, plan_of_a_replacement, flush_during_a_stall, merges, join_under_light_load]:
         cases.append((function.__name__.replace("_", " "), function))
     for case in cases:
         with tempfile.TemporaryDirectory(prefix="redynamo-ordinary-") as directory, contextlib.chdir(directory):
@@ -43,7 +49,8 @@ def main():
 @contextlib.contextmanager
 def node(*words, port=None, before=(), host="127.0.0.1"):
     port = port or nodes.free_base(1)
-    running = nodes.Node([*before, PROGRAM, *words, "--port", str(port), "--dir", str(port)], port, "output", host)
+    directory = [] if "--dir" in words else ["--dir", str(port)]
+    running = nodes.Node([*before, PROGRAM, *words, "--port", str(port), *directory], port, "output", host)
     try:
         yield port
     finally:
@@ -70,6 +77,29 @@ def eventually(look):
 
 def read(path):
     return pathlib.Path(path).read_text()
+
+
+def figure(port, name):
+    return int(re.search(rf"\n{name}:(\d+)", ask(port, "INFO everything").decode())[1])
+
+
+def await_live(port, count):
+    eventually(lambda: run("status", "--port", str(port))[1].count(" live ") == count)
+
+
+def works(wrapper):
+    """Whether this machine lets a program run under `wrapper`."""
+    allowed = subprocess.run([*wrapper, "true"]).returncode == 0
+    assert allowed or not os.environ.get("REDYNAMO_NO_SKIPS"), f"{wrapper[0]} does not work"
+    return allowed
+
+
+def has_ipv6():
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
 
 
 def file_is_read(content):
@@ -149,8 +179,7 @@ def average_ttl():
 def keepalive_probes():
     """A vanished client is dropped after 300 s and three probes of 100 s."""
     strace = ["strace", "-f", "-e", "trace=setsockopt", "-o", "calls"]
-    if subprocess.run([*strace, "true"]).returncode:
-        assert not os.environ.get("REDYNAMO_NO_SKIPS"), "strace does not work"
+    if not works(strace):
         return
     with node(before=strace) as port:
         ask(port, "PING")
@@ -159,9 +188,7 @@ def keepalive_probes():
 
 
 def moved_to_ipv6():
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
+    if not has_ipv6():
         return
     port = nodes.free_base(4)
     words = lambda at: ["--bind", "::1", "--node-name", f"node-{at}", "--cluster-port", str(port + 2 + at)]
@@ -221,6 +248,200 @@ def events_of_a_script():
         while not heard.endswith(b"del\r\n"):
             heard += listener.recv(4096)
         equal(re.findall(rb":k\r\n\$\d+\r\n(\w+)", heard), [b"hset", b"del"])
+
+
+def daemonize():
+    """As Debian's redis.conf has it."""
+    port = nodes.free_base(1)
+    pathlib.Path("redis.conf").write_text(f"port {port}\ndaemonize yes\ndir ./\npidfile redis.pid\nlogfile redis.log\n")
+    equal(run("redis.conf"), (0, ""))
+    try:
+        has(ask(port, "PING"), b"+PONG")
+    finally:
+        os.kill(int(read("redis.pid")), signal.SIGTERM)
+        eventually(lambda: not os.path.exists("redis.pid"))
+
+
+def host_flag():
+    """A health check that was written for redis-cli must fail where no node is."""
+    with node("--bind", "127.0.0.2", host="127.0.0.2") as port:
+        equal(run("ping", "-h", "127.0.0.2", "-p", str(port)), (0, "+PONG\n"))
+        has(run("status", "-p", str(port), "--host", "127.0.0.2")[1], "1 of 1 nodes answer")
+    equal(run("ping", "-h", "127.0.0.2", "-p", str(port))[0], 1)
+    has(run("ping", "-h")[1], "Usage: redynamo ping")
+
+
+def missing_words():
+    with node() as port:
+        for words, usage in [(["replace", "node-2"], "replace GONE NODE"), (["leave"], "leave NODE"), (["where"], "where KEY")]:
+            has(run(*words, "--port", str(port))[1], f"Usage: redynamo {usage}")
+
+
+def status_without_keys():
+    with node() as port:
+        has(run("status", "--port", str(port))[1], ", 0 keys")
+
+
+def transfers_after_a_join():
+    with node("--node-name", "first") as port:
+        ask(port, "SET k v")
+        with node("--node-name", "second", "--join", f"127.0.0.1:{port + 10000}"):
+            has(run("transfers", "--port", str(port))[1], "none is on its way")
+            equal(ask(port, "DYNAMO.LAYOUT").count(b"owned\r\n:256\r\n"), 2)
+
+
+def advice_for_a_dead_node():
+    """What the program says to type works as typed, without the sources at hand."""
+    port = nodes.free_base(2)
+    with open("output", "w") as output:
+        local = subprocess.Popen([PROGRAM, "local", "2", "--port", str(port), "--dir", "own"], stdout=output, stderr=output)
+    try:
+        eventually(lambda: "2 nodes are ready" in read("output"))
+        os.kill(figure(port + 1, "process_id"), signal.SIGKILL)
+        hint = eventually(lambda: re.search(r"To bring it back:\n(.*)\n", read("output")))[1].split()
+        advice = run("doctor", "--port", str(port))[1]
+        equal((hint.count("--port"), hint.count("--dir"), "docs/" in advice), (1, 1, False))
+        has(run("help", re.search(r"redynamo help (\w+)", advice)[1])[1], "Is data safe?")
+    finally:
+        local.terminate()
+        local.wait(nodes.PATIENCE)
+
+
+def control_group():
+    """A service of systemd has its limit in a group below the root. Only this node sees the made-up files."""
+    pathlib.Path("groups/system.slice/node.service").mkdir(parents=True)
+    pathlib.Path("groups/system.slice/node.service/memory.max").write_text(f"{512 << 20}\n")
+    pathlib.Path("cgroup").write_text("0::/system.slice/node.service\n")
+    mounts = 'mount --bind groups /sys/fs/cgroup && mount --bind cgroup /proc/$$/cgroup && exec "$0" "$@"'
+    confined = ["unshare", "--mount", "sh", "-c", mounts]
+    if works(confined):
+        with node(before=confined) as port:
+            equal(figure(port, "total_system_memory"), 512 << 20)
+
+
+def moving_to_ipv6():
+    """redis-py keeps its port, and takes all before the last colon for the host."""
+    if not has_ipv6():
+        return
+    with node("--bind", "127.0.0.1", "--node-name", "first", "--dir", "first") as port:
+        words = ["--bind", "::1", "--node-name", "second", "--dir", "second", "--join", f"127.0.0.1:{port + 10000}"]
+        with node(*words, port=port, host="::1"), socket.create_connection(("127.0.0.1", port), nodes.PATIENCE) as client:
+            await_live(port, 2)
+            client.sendall(b"HELLO 3\r\nCLIENT SETINFO lib-name redis-py\r\n"
+                           b"CLIENT MAINT_NOTIFICATIONS ON moving-endpoint-type internal-ip\r\nPING\r\n")
+            lines = client.makefile("rb")
+            next(line for line in lines if line == b"+PONG\r\n")
+            os.kill(figure(port, "process_id"), signal.SIGTERM)
+            equal(next(line for line in lines if line.endswith(b":%d\r\n" % port)).lstrip(b"+"), b"::1:%d\r\n" % port)
+            lines.close()
+
+
+def keys_that_end_at_once():
+    """Clients are there meanwhile, so background work is held back."""
+    with node() as port, socket.create_connection(("127.0.0.1", port)) as client:
+        end = time.time() + 3
+        for first in range(0, 40_000, 2_000):
+            ask(port, *(f"SET {key} v PXAT {end * 1000:.0f}" for key in range(first, first + 2_000)))
+        end = max(end, time.time())
+        while figure(port, "expired_keys") < 40_000:
+            assert time.time() < end + 2.4, f"{figure(port, 'expired_keys')} keys have expired"
+            for _ in range(20):
+                client.sendall(b"GET k\r\n")
+                client.recv(16)
+                time.sleep(0.002)
+
+
+def memory_after_unlink():
+    with node() as port:
+        for command in ["UNLINK s", "FLUSHDB ASYNC"]:
+            for first in range(0, 20_000, 2_000):
+                ask(port, "SADD s " + " ".join(map(str, range(first, first + 2_000))))
+            full = figure(port, "row_cache_bytes")
+            ask(port, command)
+            eventually(lambda: figure(port, "row_cache_bytes") < full / 4)
+
+
+def unsynced_journal():
+    """After a failed sync the kernel shows pages as written that no disk has, so a node must write anew what it reads back."""
+    strace = ["strace", "-f", "-y", "-e", "trace=write,pwrite64", "-o", "calls"]
+    if not works(strace):
+        return
+    with node("--appendfsync", "no") as port:
+        ask(port, *(f"SET {key} {os.urandom(25_000).hex()}" for key in range(20)))
+        os.kill(figure(port, "process_id"), signal.SIGKILL)
+    with node(port=port, before=strace):
+        has(ask(port, "DBSIZE"), b":20")
+    written = sum(map(int, re.findall(r'/journal/[^>]*>, ".*"\.*, (\d+)', read("calls"))))
+    assert written > 1_000_000, f"{written} bytes went into the journal"
+
+
+def order_of_fields():
+    """Also after a restart, and for members that are added again."""
+    names = ["one", "two", "three", "four", "five", "six"]
+    with node() as port:
+        ask(port, *(f"HSET h {name} 1" for name in names), "HSET h one 2", "SADD s " + " ".join(names), "SADD s one")
+    with node(port=port):
+        answer = ask(port, "HSET h two 3", "HKEYS h", "SMEMBERS s")
+        equal(re.findall(r"[a-z]+", answer.decode()), names * 2)
+
+
+def plan_of_a_replacement():
+    with node("--node-name", "first") as port:
+        join = ["--join", f"127.0.0.1:{port + 10000}"]
+        with node("--node-name", "dead", *join) as dead:
+            await_live(port, 2)
+            os.kill(figure(dead, "process_id"), signal.SIGKILL)
+        with node("--node-name", "new", "--join-staged", "yes", *join):
+            plan = eventually(lambda: re.search(r"changes +(.*)", run("replace", "dead", "new", "--port", str(port))[1]))
+            has(plan[1], "REMOVE dead")
+
+
+def flush_during_a_stall():
+    """Under load the other owners may fall so far behind that they are taken for dead."""
+    with node("--node-name", "first") as port, node("--node-name", "second", "--join", f"127.0.0.1:{port + 10000}") as second:
+        await_live(port, 2)
+        ask(port, *(f"SET {key} v" for key in range(100)))
+        stalled = figure(second, "process_id")
+        os.kill(stalled, signal.SIGSTOP)
+        threading.Timer(2.5, os.kill, [stalled, signal.SIGCONT]).start()
+        equal(ask(port, "FLUSHALL"), b"+OK\r\n+OK\r\n")
+        has(ask(second, "DBSIZE"), b":0\r\n")
+
+
+def merges():
+    """A clean end leaves tables, which the next start merges. The third has nothing to merge, and must count nothing."""
+    def metric(name):
+        with socket.create_connection(("127.0.0.1", port + 20000)) as connection:
+            connection.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
+            return int(re.search(rf"\nredynamo_storage_{name} (\d+)", connection.makefile().read())[1])
+
+    with node() as port:
+        ask(port, *(f"SET {key} v" for key in range(100)))
+    with node(port=port):
+        eventually(lambda: metric("compactions_total") > 0)
+        time.sleep(1)
+    with node(port=port):
+        time.sleep(1.3)
+        equal((metric("tables") > 0, metric("compactions_total")), (True, 0))
+
+
+def join_under_light_load():
+    """At the floor of background work this takes 11 s."""
+    with node("--node-name", "first") as port, socket.create_connection(("127.0.0.1", port)) as client:
+        def read_for(seconds):
+            for _ in range(int(seconds * 300)):
+                client.sendall(b"GET k\r\n")
+                client.recv(4096)
+                time.sleep(0.003)
+
+        for key in range(30):
+            ask(port, f"SADD {key} " + " ".join(map(str, range(2_000))))
+        read_for(2)
+        with node("--node-name", "second", "--join", f"127.0.0.1:{port + 10000}"):
+            began = time.monotonic()
+            while (layout := ask(port, "DYNAMO.LAYOUT")).count(b"owned\r\n:256") < 2 or b"change\r\n$-1" not in layout:
+                assert time.monotonic() < began + 9, "the join takes too long"
+                read_for(0.3)
 
 
 if __name__ == "__main__":
