@@ -298,6 +298,11 @@ impl ClusterView {
             .collect()
     }
 
+    /// Whether the owners of a partition are changing.
+    pub fn is_changing(&self, partition: Partition) -> bool {
+        self.epoch.pending_owners.contains_key(&partition)
+    }
+
     /// Owners of a region of whom writes must reach a quorum as well, while owners change.
     pub fn pending_owners(&self, region: Region) -> &[NodeId] {
         self.epoch

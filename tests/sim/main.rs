@@ -23,6 +23,7 @@ mod counters;
 mod expiring;
 mod families;
 mod handoff;
+mod handover;
 mod idempotency;
 mod layouts;
 mod links;

@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::cluster::view::{ReplicaSlot, ReplicaSlots};
+use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::env::CallError;
 use crate::metrics;
 use crate::model::Delta;
@@ -103,7 +103,7 @@ impl Coordinator {
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
         }
-        let request = Request::Apply {
+        let mut request = Request::Apply {
             delta,
             term: under.term,
             conditional,
@@ -113,7 +113,17 @@ impl Coordinator {
             .iter()
             .filter(|replica_slot| replica_slot.node != me && replica_slot.stands_in_for.is_none());
         let calls: SmallVec<[(ReplicaSlot, _); 4]> = owners
-            .map(|replica_slot| (*replica_slot, self.env.call(replica_slot.node, &request)))
+            .map(|replica_slot| {
+                if let Request::Apply {
+                    conditional: looks, ..
+                } = &mut request
+                {
+                    // Any rival write shares an owner in force with this one. The others may still
+                    // hold rows of an earlier ownership, and would report conflicts that are none.
+                    *looks = conditional && replica_slot.roles[0] != QuorumRole::Neither;
+                }
+                (*replica_slot, self.env.call(replica_slot.node, &request))
+            })
             .collect();
         let mut fan_out = FanOut {
             delta: delta_in(request),

@@ -1,0 +1,80 @@
+//! A partition changes hands while strict clients write to it without a pause.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redynamo::base::id::{Db, Partition};
+use redynamo::node::Wish;
+use redynamo::resp::Reply;
+use redynamo::sim::World;
+use redynamo::sim::clients::{Asking, ask_as};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::ranked::STRICT;
+use super::scenarios::{config, started};
+use super::simulate;
+
+const HANDOVERS: usize = 4;
+
+async fn append(world: Arc<World>, at: usize) -> Reply {
+    let asking = Asking {
+        db: Db(0),
+        quorum: STRICT,
+        wrote: None,
+    };
+    ask_as(&world, at, asking, &[b"APPEND", b"log", b"."])
+        .await
+        .reply
+}
+
+/// Drains the coordinator again and again. The one before it comes back, still holding an old row.
+async fn hand_over(world: Arc<World>) {
+    let layout = || world.node(0).unwrap().0.layout.clone();
+    let weigh = |at, weight| Wish::Join {
+        node: world.id(at),
+        weight: Some(weight),
+        zone: None,
+    };
+    let mut drained = None;
+    for _ in 0..HANDOVERS {
+        sleep(Duration::from_millis(30)).await;
+        let coordinator = world.owners(Partition(0))[0];
+        if let Some(former) = drained.replace(coordinator) {
+            layout().wish(&weigh(former, 1), false).unwrap();
+        }
+        layout().wish(&weigh(coordinator, 0), false).unwrap();
+        layout().commit(&[]).unwrap();
+        world.rests(Duration::from_secs(60)).await.unwrap();
+        assert_ne!(world.owners(Partition(0))[0], coordinator);
+    }
+}
+
+/// Every node gets a command each millisecond, whether or not the last one was answered.
+async fn errors_during_handovers(replicas: u8, seed: u64) -> Vec<Reply> {
+    let nodes = usize::from(replicas) + 1;
+    let world = started(config(nodes, replicas, 1), seed).await;
+    let operator = tokio::spawn(hand_over(world.clone()));
+    let mut commands = JoinSet::new();
+    while !operator.is_finished() {
+        for at in 0..nodes {
+            commands.spawn(append(world.clone(), at));
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
+    operator.await.unwrap();
+    let replies = commands.join_all().await;
+    world.end();
+    replies.into_iter().filter(Reply::is_error).collect()
+}
+
+/// A write of the former coordinator must be over before the new one claims its term. Otherwise it
+/// is deposed, and an APPEND that was built upon can only be answered UNKNOWN.
+#[test]
+fn no_write_is_doubted_because_its_partition_changes_hands() {
+    let errors = [(1, 0), (1, 1), (3, 0), (3, 1)].map(|(replicas, seed)| {
+        let errors = simulate(errors_during_handovers(replicas, seed));
+        (errors.len(), errors.into_iter().next())
+    });
+    assert!(errors.iter().all(|(count, _)| *count == 0), "{errors:?}");
+}
