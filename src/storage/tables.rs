@@ -530,8 +530,10 @@ fn newest_fjall_log(dir: &Path) -> io::Result<Option<PathBuf>> {
 fn reason(error: &Error) -> String {
     match error {
         Error::Poisoned => "compaction failed; is the disk full or broken?".into(),
-        Error::Io(error) => error.to_string(),
-        other => other.to_string(),
+        // The engine's own text is its debug form; a cause from the system says more.
+        other => std::iter::successors(Some(other as &dyn std::error::Error), |it| it.source())
+            .find_map(|cause| cause.downcast_ref::<std::io::Error>())
+            .map_or_else(|| other.to_string(), ToString::to_string),
     }
 }
 
