@@ -164,9 +164,6 @@ pub(super) const IGNORED: &[Directive] = &[
         "no",
         Fixed,
     ),
-    ignored("hash-max-listpack-entries", int(0, LONG), "512", Live)
-        .alias("hash-max-ziplist-entries"),
-    ignored("hash-max-listpack-value", bytes(0, LONG), "64", Live).alias("hash-max-ziplist-value"),
     ignored("hll-sparse-max-bytes", bytes(0, LONG), "3000", Live),
     ignored("hz", int(0, INT), "10", Live),
     ignored("ignore-warnings", SettingKind::Text, "", Live),
@@ -278,9 +275,6 @@ pub(super) const IGNORED: &[Directive] = &[
     .may_be_bare()
     .words_per_line(2),
     ignored("server_cpulist", SettingKind::Text, "", Fixed).alias("server-cpulist"),
-    ignored("set-max-intset-entries", int(0, LONG), "512", Live),
-    ignored("set-max-listpack-entries", int(0, LONG), "128", Live),
-    ignored("set-max-listpack-value", int(0, LONG), "64", Live),
     ignored("set-proc-title", SettingKind::Bool, "yes", Fixed),
     ignored(
         "shutdown-on-sigint",
@@ -322,9 +316,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ),
     hidden("use-exit-on-panic", SettingKind::Bool, "no", Live),
     hidden("watchdog-period", int(0, INT), "0", Live),
-    ignored("zset-max-listpack-entries", int(0, LONG), "128", Live)
-        .alias("zset-max-ziplist-entries"),
-    ignored("zset-max-listpack-value", bytes(0, LONG), "64", Live).alias("zset-max-ziplist-value"),
 ];
 
 const fn ignored(

@@ -435,6 +435,23 @@ const CLIENTS: &[Directive] = &[
         .doc("Which changes of keys are published to subscribers, as letters. Set it alike on all nodes."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it. Set it alike on all nodes."),
+    ours("hash-max-listpack-entries", int(0, LONG), "512", Live)
+        .alias("hash-max-ziplist-entries")
+        .doc("Most fields of a hash that HSCAN returns at once and OBJECT ENCODING calls a listpack; 512 at most."),
+    ours("hash-max-listpack-value", bytes(0, LONG), "64", Live)
+        .alias("hash-max-ziplist-value")
+        .doc("Longest field or value of such a hash."),
+    ours("set-max-intset-entries", int(0, LONG), "512", Live)
+        .doc("Most integers of a set that SSCAN returns at once and OBJECT ENCODING calls an intset; 512 at most."),
+    ours("set-max-listpack-entries", int(0, LONG), "128", Live)
+        .doc("Most members of any other set that SSCAN returns at once; 512 at most."),
+    ours("set-max-listpack-value", int(0, LONG), "64", Live).doc("Longest member of such a set."),
+    ours("zset-max-listpack-entries", int(0, LONG), "128", Live)
+        .alias("zset-max-ziplist-entries")
+        .doc("Most members of a sorted set that ZSCAN returns at once; 512 at most."),
+    ours("zset-max-listpack-value", bytes(0, LONG), "64", Live)
+        .alias("zset-max-ziplist-value")
+        .doc("Longest member of such a sorted set."),
     ours("busy-reply-threshold", int(0, LONG), "5000", Live)
         .alias("lua-time-limit")
         .doc("Milliseconds that a script runs before clients that need its keys are told BUSY. 0: they wait."),

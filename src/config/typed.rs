@@ -11,6 +11,7 @@ use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
 use super::value::SettingKind;
+use crate::model::compact::{CompactLimits, Listpack};
 
 /// The peer port of a node whose `port` is Redis' 6379.
 pub(super) const DEFAULT_PEER_PORT: u16 = 6379 + PEER_PORT_OFFSET;
@@ -138,6 +139,8 @@ pub struct Config {
     pub slowlog_max_len: usize,
     /// How many entries of a stream go at a time where a trimming allows that; 0: not bounded by their number.
     pub stream_block: u64,
+    /// Up to which sizes collections count as compact.
+    pub compact_limits: CompactLimits,
     /// Whether it is counted how often keys are used: `maxmemory-policy` names an LFU policy.
     pub counts_accesses: bool,
     /// Milliseconds from which LATENCY keeps what took long; 0: nothing.
@@ -272,6 +275,7 @@ impl Config {
             trace_one_in: values.number("trace-one-in")?,
             slowlog_max_len: values.number("slowlog-max-len")?,
             stream_block: values.number("stream-node-max-entries")?,
+            compact_limits: compact_limits(values)?,
             counts_accesses: values.named("maxmemory-policy").ends_with("lfu"),
             latency_threshold_ms: values.number("latency-monitor-threshold")?,
             latency_tracking: values.yes("latency-tracking"),
@@ -520,6 +524,21 @@ fn output_limit(values: &Values, class: &str) -> OutputLimit {
         soft: number(2),
         soft_for: Duration::from_secs(number(3)),
     }
+}
+
+fn compact_limits(values: &Values) -> Result<CompactLimits, Unfit> {
+    let listpack = |entries, value| {
+        Ok(Listpack {
+            entries: values.number(entries)?,
+            value: values.number(value)?,
+        })
+    };
+    Ok(CompactLimits {
+        hash: listpack("hash-max-listpack-entries", "hash-max-listpack-value")?,
+        set: listpack("set-max-listpack-entries", "set-max-listpack-value")?,
+        intset: values.number("set-max-intset-entries")?,
+        zset: listpack("zset-max-listpack-entries", "zset-max-listpack-value")?,
+    })
 }
 
 #[cfg(test)]

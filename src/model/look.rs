@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::compact::CompactLimits;
 use super::image::Image;
 use super::order;
 use super::row::RowKey;
@@ -187,6 +188,9 @@ pub trait Look {
 
     /// A number for drawing at random.
     fn chance(&mut self) -> u64;
+
+    /// Up to which sizes collections count as compact.
+    fn compact_limits(&mut self) -> CompactLimits;
 
     /// The key's head row.
     fn head_row(&self, key: &[u8]) -> Bytes;
@@ -635,6 +639,10 @@ impl Look for View<'_> {
 
     fn chance(&mut self) -> u64 {
         self.row_source().chance()
+    }
+
+    fn compact_limits(&mut self) -> CompactLimits {
+        self.row_source().compact_limits()
     }
 
     fn head_row(&self, key: &[u8]) -> Bytes {

@@ -3,6 +3,7 @@
 //!
 //! Knows nothing of disks and networks: rows are looked up through [`RowSource`]. Knows no command either.
 
+pub mod compact;
 pub mod conflict;
 pub mod delta;
 pub mod dirty;

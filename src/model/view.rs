@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::compact::CompactLimits;
 use super::image::Image;
 use super::look::{Look, PAGE, RowPage};
 use super::rank;
@@ -128,6 +129,11 @@ pub trait RowSource {
     /// `stream-node-max-entries`.
     fn stream_block(&self) -> u64 {
         100
+    }
+
+    /// Up to which sizes collections count as compact.
+    fn compact_limits(&self) -> CompactLimits {
+        CompactLimits::default()
     }
 
     /// When and how often a key was used, as far as that is known.

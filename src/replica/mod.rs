@@ -42,6 +42,7 @@ use std::sync::Arc;
 use crate::base::id::{ActorId, NodeId, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Known, Moment, RowAnswer, RowChange, Stamp};
+use crate::model::compact::CompactLimits;
 use crate::model::look::RowPage;
 use crate::model::{Changed, Delta, Draft, DraftContext, Fault, RowKey, RowSource, View};
 use crate::ring::partition::Partitions;
@@ -228,6 +229,11 @@ impl Replica {
     /// Sets how many stream entries an approximate trim removes at a time.
     pub fn set_stream_block(&self, entries: u64) {
         self.row_cache.set_stream_block(entries);
+    }
+
+    /// Sets up to which sizes collections count as compact.
+    pub fn set_compact_limits(&self, limits: CompactLimits) {
+        self.row_cache.set_compact_limits(limits);
     }
 
     /// The actor that issues this node's dots.

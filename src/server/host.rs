@@ -360,6 +360,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .set_timeout(config.script_timeout_ms);
     node.replica().access_stats().count(config.counts_accesses);
     node.replica().set_stream_block(config.stream_block);
+    node.replica().set_compact_limits(config.compact_limits);
     node.coordinator
         .notified
         .set(Classes::of(&config.keyspace_events));

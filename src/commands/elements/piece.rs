@@ -15,22 +15,19 @@ use crate::model::look::HeldKind;
 pub use crate::model::order::MOST;
 use crate::model::{Element, Fault, Look, order};
 
-/// Most elements that Redis keeps in one piece of a sorted set, and of a set that holds more than integers.
-const MOST_SORTED: u64 = 128;
-/// Longest of them, in bytes.
-const LONGEST: usize = 64;
-
 /// How Redis would keep a collection, as `OBJECT ENCODING` says it; with its elements, in order, if that is in one piece.
 pub fn encoding(
     look: &mut impl Look,
     key: &[u8],
     held: HeldKind,
 ) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
-    let (most, table) = match held.kind {
-        Kind::Zset => (MOST_SORTED, "skiplist"),
-        _ => (MOST, "hashtable"),
+    let limits = look.compact_limits();
+    let (listpack, intset, table) = match held.kind {
+        Kind::Zset => (limits.zset, 0, "skiplist"),
+        Kind::Set => (limits.set, limits.intset, "hashtable"),
+        _ => (limits.hash, 0, "hashtable"),
     };
-    if held.count > most {
+    if held.count > listpack.entries.max(intset).min(MOST) {
         return Ok((table, None));
     }
     let now = look.now();
@@ -40,14 +37,15 @@ pub fn encoding(
         Ok::<(), Fault>(())
     })?;
     let is_short = |element: &Element| {
-        member_of(element).len() <= LONGEST
-            && (held.kind != Kind::Hash || element.text(now).len() <= LONGEST)
+        member_of(element).len() <= listpack.value
+            && (held.kind != Kind::Hash || element.text(now).len() <= listpack.value)
     };
-    let encoding = match held.kind {
-        Kind::Set if elements.iter().all(is_integer) => "intset",
-        Kind::Set if held.count > MOST_SORTED => return Ok((table, None)),
-        _ if elements.iter().all(is_short) => "listpack",
-        _ => return Ok((table, None)),
+    let encoding = if held.count <= intset && elements.iter().all(is_integer) {
+        "intset"
+    } else if held.count <= listpack.entries && elements.iter().all(is_short) {
+        "listpack"
+    } else {
+        return Ok((table, None));
     };
     arrange(held.kind, &mut elements, now);
     Ok((encoding, Some(elements)))

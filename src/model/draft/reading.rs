@@ -4,6 +4,7 @@
 //! Only the changes of the key in question are laid over a range. Going through all of them would make RENAME of a
 //! large collection quadratic.
 
+use crate::model::compact::CompactLimits;
 use std::collections::BTreeMap;
 
 use super::*;
@@ -100,6 +101,10 @@ impl Look for Draft<'_> {
 
     fn chance(&mut self) -> u64 {
         self.row_source.chance()
+    }
+
+    fn compact_limits(&mut self) -> CompactLimits {
+        self.row_source.compact_limits()
     }
 
     fn head_row(&self, key: &[u8]) -> Bytes {

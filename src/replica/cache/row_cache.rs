@@ -38,6 +38,7 @@ use crate::base::kind::Kind;
 use crate::base::lanes::Lanes;
 use crate::causality::{Cell, Clock, KeySummary, Payload};
 use crate::metrics::COUNTS_ANYTHING;
+use crate::model::compact::CompactLimits;
 use crate::model::look::RowPage;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{Fault, RowKey, RowSource, TouchedRow, rank, summarize};
@@ -67,6 +68,7 @@ pub struct RowCache {
     access_stats: AccessStats,
     /// How many entries of a stream go at a time, as it is set.
     stream_block: AtomicU64,
+    compact_limits: RwLock<CompactLimits>,
 }
 
 /// A shard of the cache, aligned to its own CPU cache lines.
@@ -215,6 +217,7 @@ impl RowCache {
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
             stream_block: AtomicU64::new(100),
+            compact_limits: RwLock::default(),
         }
     }
 
@@ -226,6 +229,11 @@ impl RowCache {
     /// Sets how many stream entries an approximate trim removes at a time.
     pub fn set_stream_block(&self, entries: u64) {
         self.stream_block.store(entries, Ordering::Relaxed);
+    }
+
+    /// Sets up to which sizes collections count as compact.
+    pub fn set_compact_limits(&self, limits: CompactLimits) {
+        *self.compact_limits.write() = limits;
     }
 
     /// Takes in a stored row, as long as all of them fit.
@@ -478,6 +486,10 @@ impl RowSource for RegionRows<'_> {
 
     fn stream_block(&self) -> u64 {
         self.cache.stream_block.load(Ordering::Relaxed)
+    }
+
+    fn compact_limits(&self) -> CompactLimits {
+        *self.cache.compact_limits.read()
     }
 }
 
