@@ -186,6 +186,42 @@ fn what_a_deposed_coordinator_wrote_goes_where_a_later_one_was_told_yes() {
     }
 }
 
+/// The later coordinator removes the SET before its own coordinator hears that it was deposed.
+#[test]
+fn a_set_that_was_removed_as_deposed_is_not_acknowledged() {
+    let mut removed = 0;
+    for seed in 0..8 {
+        simulate(async {
+            let (world, owners) = three(seed, Some(Plant::OwnEyesOnly)).await;
+            let [deposed, later, other] = owners[..] else {
+                panic!("three owners")
+            };
+            assert_eq!(say(&world, deposed, "SET k first").await, Reply::ok());
+            world.set_cut(deposed, later, Some(Cut::Refuse));
+            world.set_cut(later, deposed, Some(Cut::Refuse));
+            sleep(Duration::from_secs(5)).await;
+            assert_eq!(say(&world, later, "SET k older").await, Reply::ok());
+            world.set_cut(other, deposed, Some(Cut::Stall));
+            let meanwhile = async {
+                sleep(Duration::from_millis(20)).await;
+                say(&world, later, "GET k").await;
+                say(&world, later, "SET k never NX").await;
+                sleep(Duration::from_millis(20)).await;
+                world.set_cut(other, deposed, None);
+            };
+            let (told, ()) = tokio::join!(say(&world, deposed, "SET k newer"), meanwhile);
+            world.calm();
+            assert!(world.settled(LONG).await);
+            if say(&world, later, "GET k").await != Reply::Bulk("newer".into()) {
+                assert!(told.is_error(), "seed {seed}: acknowledged and lost");
+                removed += 1;
+            }
+            world.end();
+        });
+    }
+    assert!(removed > 0, "no run came to the case");
+}
+
 #[test]
 fn what_was_given_up_is_not_done_when_the_network_is_whole_again() {
     assert_eq!(done_late(None), 0);

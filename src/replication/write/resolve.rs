@@ -191,6 +191,16 @@ impl Coordinator {
                     _ => Judgement::Unknown,
                 }
             }
+            // The later coordinator may have removed it as a deposed write, which only that node
+            // remembers. Acknowledging it would then lose it to a value that is older.
+            WriteOutcome::Replaced
+                if !writing.abandoned
+                    && attempt.fan_out.deposed().is_some()
+                    && self.is_exact(writing)
+                    && sets_strings(delta) =>
+            {
+                Judgement::Unknown
+            }
             WriteOutcome::Replaced if writing.abandoned || !conditional || !writing.need.strict => {
                 Judgement::Stands
             }
@@ -493,6 +503,15 @@ fn wrote_runs(writing: &Writing, attempt: &Attempt) -> Option<Vec<Dot>> {
             .collect()
     };
     (writing.need.strict && !writing.abandoned && delta.only_shares()).then(new)
+}
+
+/// Whether a delta writes a value into a head row. Only those are ever removed as deposed.
+fn sets_strings(delta: &Delta) -> bool {
+    let is_value = |version: &Version| matches!(version.payload, Payload::Value(_));
+    delta
+        .rows
+        .iter()
+        .any(|(row, change)| RowKey::is_head(row) && change.new.iter().any(is_value))
 }
 
 /// Whether a change takes away what it found and writes nothing in its place.
