@@ -32,6 +32,13 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// A coordinator that was sent a write, and did not answer.
 struct Silent;
 
+impl Silent {
+    /// What the client hears of it, and so does a node whose write was forwarded a second time.
+    fn outcome() -> Finished {
+        Finished::unknown("the coordinator did not answer")
+    }
+}
+
 impl Coordinator {
     /// Starts a command of which the arity has been checked and which reads or writes keys.
     pub fn start(self: &Arc<Self>, task: Task) -> Started {
@@ -172,7 +179,7 @@ impl Coordinator {
             return self.send_idempotent_write(region, task).await;
         }
         let sent = self.send(region, task).await;
-        sent.unwrap_or_else(|Silent| Finished::unknown("the coordinator did not answer"))
+        sent.unwrap_or_else(|Silent| Silent::outcome())
     }
 
     /// Sends a write to its coordinator, and to the next one if that falls silent.
@@ -201,7 +208,7 @@ impl Coordinator {
     }
 
     /// Tries the coordinator, then the rest of the preference list. Fails if a node was sent a
-    /// write and did not answer.
+    /// write and did not answer, be it by this node or by one that passed the write on.
     async fn send(self: Arc<Self>, region: Region, task: Task) -> Result<Finished, Silent> {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
@@ -243,6 +250,9 @@ impl Coordinator {
                         reply
                     };
                     trace::note(Step::Heard(node));
+                    if reply.is_error() && reply == Silent::outcome().reply {
+                        return Err(Silent);
+                    }
                     return Ok(Finished { reply, wrote });
                 }
                 Ok(Ok(Response::Long { shape, number })) => {

@@ -11,6 +11,7 @@ use redynamo::commands::resolve;
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::World;
+use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use tokio::time::sleep;
 
@@ -96,4 +97,24 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
         unknown > lost && lost > 0,
         "{unknown} outcomes were unknown, {lost} pushes lost"
     );
+}
+
+/// The node that passes a write on is the one that finds the coordinator silent. The sender must repeat the write all the same.
+#[test]
+fn a_write_that_was_passed_on_is_repeated_when_its_coordinator_ends() {
+    for seed in 0..40 {
+        simulate(async {
+            let world = started(config(3, 3, 8), seed).await;
+            world.set_cut(0, 2, Some(Cut::Swallow));
+            world.set_cut(2, 0, Some(Cut::Swallow));
+            sleep(Duration::from_secs(10)).await;
+            let (errors, lengths) = push_while_it_ends(&world, true, seed * 100).await;
+            assert_eq!(
+                (errors, lengths),
+                (0, vec![Reply::Int(1); LISTS]),
+                "seed {seed}"
+            );
+            world.end();
+        });
+    }
 }
