@@ -119,8 +119,10 @@ pub struct Nemesis {
     book: Arc<Logbook>,
     active: Vec<Active>,
     menu: Vec<Fault>,
-    /// A node was wiped or rolled back since all owners were last equal. A second one could lose the last copy.
-    forgot: bool,
+    /// The node that was wiped or rolled back since all owners were last equal. A second one could lose the last copy.
+    forgot: Option<usize>,
+    /// Another layout was ordered since layouts last rested.
+    changing: bool,
     /// Cuts and pauses may last for more than a minute.
     long: bool,
     /// The node that was told to leave since layouts last rested.
@@ -138,7 +140,8 @@ impl Nemesis {
             book: book.clone(),
             active: Vec::new(),
             menu: menu.to_vec(),
-            forgot: false,
+            forgot: None,
+            changing: false,
             long: false,
             leaver: None,
             counts: BTreeMap::new(),
@@ -191,12 +194,13 @@ impl Nemesis {
             sleep(Duration::from_millis(100));
         }
         self.leaver = None;
+        self.changing = false;
         Ok(())
     }
 
     /// All owners are equal: whatever any of them loses is somewhere else.
     pub fn all_is_equal(&mut self) {
-        self.forgot = false;
+        self.forgot = None;
     }
 
     fn strike(&mut self, cluster: &mut Cluster) {
@@ -272,7 +276,7 @@ impl Nemesis {
                 node.has_clock()
                     .then(|| (vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
             }
-            Fault::Wipe | Fault::Rollback if self.forgot => None,
+            Fault::Wipe | Fault::Rollback if self.forgot.is_some() => None,
             Fault::Wipe => {
                 let node = &mut cluster.nodes[able?];
                 node.kill();
@@ -342,6 +346,7 @@ impl Nemesis {
         if !cluster.order(by.number, &change) {
             return None;
         }
+        self.changing = true;
         if fault == Fault::Leave {
             self.leaver = Some(about.number);
         }
@@ -350,7 +355,7 @@ impl Nemesis {
 
     fn forgetful(&mut self, node: &Node, how: &str) -> Vec<Undo> {
         node.note(how);
-        self.forgot = true;
+        self.forgot = Some(node.number);
         vec![Undo::Start(node.number)]
     }
 
@@ -379,18 +384,21 @@ impl Nemesis {
         self.tell_who_is_able(cluster);
     }
 
-    /// Nodes that are well and reach another that is, both ways: with R and W of two that is enough.
+    /// Nodes that are well and reach another that is, both ways: with R and W of two that is enough. A node that has
+    /// forgotten votes only once it has heard the others, by rule 6 (amnesia). While the layout changes, the future owners
+    /// must answer too, by rule 5 (ownership change), and they may be any nodes.
     fn tell_who_is_able(&self, cluster: &Cluster) {
         let busy = self.busy();
-        let is_well = |node: &usize| !busy.contains(node) && self.leaver != Some(*node);
+        let is_well = |node: &usize| {
+            !busy.contains(node) && ![self.leaver, self.forgot].contains(&Some(*node))
+        };
         let well: Vec<usize> = (0..cluster.len()).filter(is_well).collect();
         let meet =
             |a: usize, b: usize| a != b && cluster.net.is_clear(a, b) && cluster.net.is_clear(b, a);
-        self.book.set_able(
-            well.iter()
-                .copied()
-                .filter(|node| well.iter().any(|other| meet(*node, *other))),
-        );
+        let needed = if self.changing { cluster.len() - 1 } else { 1 };
+        let reached = |node: usize| well.iter().filter(|other| meet(node, **other)).count();
+        self.book
+            .set_able(well.iter().copied().filter(|node| reached(*node) >= needed));
     }
 
     /// A node whose disk was full should take writes again by itself; one that does not is restarted, and counted.
