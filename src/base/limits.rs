@@ -11,7 +11,11 @@
 //! | unread replies and messages | `client-output-buffer-limit` | the connection closes |
 //! | unread replies without that limit | 16 MiB | requests are read, and wait |
 //! | a reply of over 4,096 elements | 256 KiB at a time | waits a minute for the client, then closes |
-//! | commands coordinated or forwarded | 65,536, or 512 MiB | `NOREPLICAS not done` |
+//! | commands coordinated or forwarded | 65,536, or 512 MiB, of which none counts for more than 1 MiB | `NOREPLICAS not done` |
+//! | requests, replies and messages of 1 MiB or more | `max-in-flight` | `OOM`; a delta is counted and taken all the same |
+//! | loans to peers | 4,096; unread for ten timeouts | not sent; anti-entropy repairs |
+//! | parts of one transfer | 4, of 256 KiB | the next waits |
+//! | requests in line behind large work | 65,536 | refused; anti-entropy repairs |
 //! | deltas replicated after their reply | 65,536, or 128 MiB | dropped; anti-entropy repairs |
 //! | changes waiting for the store | 64 MiB | clients and peers are not read |
 //! | requests to one peer | 64 MiB unsent, 65,536 unanswered | fail at once, as not sent |
@@ -63,7 +67,7 @@ pub const MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 /// Each client may have many in its pipeline, and each holds a few hundred bytes besides its arguments.
 pub const MAX_COMMANDS_UNDER_WAY: usize = 65_536;
 
-/// Most bytes of arguments of those commands together. A single command that is larger is let in alone.
+/// Most bytes of arguments of those commands together, but for what counts against `max-in-flight`.
 pub const MAX_BYTES_UNDER_WAY: usize = 512 * 1024 * 1024;
 
 /// Most changes that are told on behind their replies, and their bytes: what is beyond, syncs heal.

@@ -1,6 +1,7 @@
 //! Basics for all modules: ids, numbers, byte codecs, limits. Only `std` and `bytes` below this
 //! line; no async, no clocks, no locks, nothing that can block.
 
+pub mod budget;
 pub mod codec;
 pub mod crc64;
 pub mod extended;

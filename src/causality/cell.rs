@@ -11,6 +11,7 @@ use super::dot::{Dot, put_dots, read_dots};
 use super::hlc::Stamp;
 use super::key_summary::KeySummary;
 use super::payload::Payload;
+use super::text::Text;
 use crate::base::codec::{Decoded, Reader, put_varint};
 
 /// One version of a row.
@@ -44,6 +45,13 @@ impl Version {
 pub fn put_versions(out: &mut impl BufMut, versions: &[Version]) {
     put_varint(out, versions.len() as u64);
     versions.iter().for_each(|version| version.put(out));
+}
+
+/// The texts of versions, each with its dot, to give them another form.
+pub fn texts_of(versions: &mut [Version]) -> impl Iterator<Item = (Dot, &mut Text)> {
+    versions
+        .iter_mut()
+        .filter_map(|version| Some((version.dot, version.payload.text_mut()?)))
 }
 
 /// Reads what [`put_versions`] wrote.
@@ -202,6 +210,32 @@ impl Cell {
         self.versions
             .iter()
             .filter(|version| matches!(version.payload, Payload::Value(_)))
+    }
+
+    /// The texts of its values.
+    pub fn texts(&self) -> impl Iterator<Item = &Text> {
+        self.versions.iter().filter_map(|it| it.payload.text())
+    }
+
+    /// The texts, to give them another form.
+    pub fn texts_mut(&mut self) -> impl Iterator<Item = &mut Text> {
+        self.dots_and_texts_mut().map(|(_, text)| text)
+    }
+
+    /// The texts, each with the dot of its version.
+    pub fn dots_and_texts_mut(&mut self) -> impl Iterator<Item = (Dot, &mut Text)> {
+        texts_of(&mut self.versions)
+    }
+
+    /// The text of the version `dot`, if that is a value here.
+    pub fn text_of(&self, dot: Dot) -> Option<&Text> {
+        let version = self.versions.iter().find(|version| version.dot == dot);
+        version?.payload.text()
+    }
+
+    /// Whether any of its texts is not whole.
+    pub fn has_large(&self) -> bool {
+        self.texts().any(|text| text.large().is_some())
     }
 
     /// The dots of the versions, ascending.

@@ -22,6 +22,7 @@ pub mod key_summary;
 pub mod payload;
 pub mod position;
 pub mod score;
+pub mod text;
 
 pub use cell::{Cell, RowAnswer, RowChange, Version};
 pub use clock::{Clock, Known};
@@ -30,3 +31,4 @@ pub use hlc::{Hlc, Moment, Stamp};
 pub use key_summary::{KeySummary, KindSummary};
 pub use payload::{CounterShare, Expiry, Payload, Value};
 pub use position::Position;
+pub use text::Text;

@@ -9,6 +9,7 @@ use super::clock::Clock;
 use super::counter::Seen;
 use super::dot::{Dot, put_dots, read_dots};
 use super::score::ScoreReached;
+use super::text::Text;
 use crate::base::codec::{
     DecodeError, Decoded, Reader, put_bytes, put_i128, put_signed, put_varint,
 };
@@ -32,15 +33,25 @@ pub enum Payload {
 }
 
 impl Payload {
-    /// The bytes of client data in the payload: the variable part of a version's size.
-    pub fn data_len(&self) -> usize {
+    /// The text, if it is a value.
+    pub fn text(&self) -> Option<&Text> {
         match self {
-            Payload::Value(value) => value.data.len(),
-            Payload::Share(_)
-            | Payload::CounterTombstone(_)
-            | Payload::Expiry(_)
-            | Payload::RangeTombstone(_) => 0,
+            Payload::Value(value) => Some(&value.data),
+            _ => None,
         }
+    }
+
+    /// The text, to give it another form.
+    pub fn text_mut(&mut self) -> Option<&mut Text> {
+        match self {
+            Payload::Value(value) => Some(&mut value.data),
+            _ => None,
+        }
+    }
+
+    /// The variable part of a version's size: the [weight](Text::weight) of its text.
+    pub fn data_len(&self) -> usize {
+        self.text().map_or(0, Text::weight)
     }
 }
 
@@ -48,7 +59,7 @@ impl Payload {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
     /// The bytes.
-    pub data: Bytes,
+    pub data: Text,
     /// When it expires, in milliseconds since the Unix epoch.
     pub deadline: Option<u64>,
     /// The write that last reset the time to live; none when it is this one. APPEND and kin carry it on. An overwritten element of
@@ -62,7 +73,7 @@ impl Value {
     /// A value without deadline that has seen no counter.
     pub fn plain(data: Bytes) -> Self {
         Value {
-            data,
+            data: data.into(),
             deadline: None,
             generation: None,
             seen: Seen::default(),
@@ -111,6 +122,7 @@ const COUNTER_TOMBSTONE: u8 = 6;
 const EXPIRY: u8 = 7;
 const RANGE_TOMBSTONE: u8 = 8;
 const SHARE_OF_SCORE: u8 = 9;
+const LARGE_VALUE: u8 = 10;
 
 impl Payload {
     /// Appends tag and content.
@@ -138,8 +150,11 @@ impl Payload {
     pub fn read(reader: &mut Reader) -> Decoded<Payload> {
         Ok(match reader.u8()? {
             VALUE => Payload::Value(Value::plain(reader.bytes()?)),
-            VALUE_WITH_MORE => Payload::Value(Value {
-                data: reader.bytes()?,
+            tag @ (VALUE_WITH_MORE | LARGE_VALUE) => Payload::Value(Value {
+                data: match tag {
+                    LARGE_VALUE => Text::decode(reader)?,
+                    _ => reader.bytes()?.into(),
+                },
                 deadline: read_deadline(reader)?,
                 generation: read_optional_dot(reader)?,
                 seen: Seen::read(reader)?,
@@ -178,13 +193,23 @@ impl Payload {
 
 fn put_value(value: &Value, out: &mut impl BufMut) {
     let plain = value.deadline.is_none() && value.generation.is_none() && value.seen.is_empty();
-    out.put_u8(if plain { VALUE } else { VALUE_WITH_MORE });
-    put_bytes(out, &value.data);
-    if !plain {
-        put_deadline(value.deadline, out);
-        put_optional_dot(value.generation, out);
-        value.seen.put(out);
+    match &value.data {
+        Text::Whole(data) if plain => {
+            out.put_u8(VALUE);
+            return put_bytes(out, data);
+        }
+        Text::Whole(data) => {
+            out.put_u8(VALUE_WITH_MORE);
+            put_bytes(out, data);
+        }
+        large => {
+            out.put_u8(LARGE_VALUE);
+            large.put(out);
+        }
     }
+    put_deadline(value.deadline, out);
+    put_optional_dot(value.generation, out);
+    value.seen.put(out);
 }
 
 fn put_share(share: &CounterShare, out: &mut impl BufMut) {
@@ -266,7 +291,7 @@ pub(crate) mod tests {
                 seen()
             )
                 .prop_map(|(data, deadline, generation, seen)| Payload::Value(Value {
-                    data: data.into(),
+                    data: Bytes::from(data).into(),
                     deadline,
                     generation,
                     seen

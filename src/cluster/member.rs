@@ -24,7 +24,7 @@ const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 = FIRST_RELEASE | NAMED_ENDS | USERS | EXPORTS;
+pub const FEATURES: u64 = FIRST_RELEASE | NAMED_ENDS | USERS | EXPORTS | TRANSFERS;
 
 /// The bits of the first release (commit d12b6ca), which every peer has. That release tests for
 /// them, so they stay announced and their numbers reserved.
@@ -51,6 +51,9 @@ pub const USERS: u64 = 1 << 8;
 
 /// It feeds exports ([`crate::replication::export`]).
 pub const EXPORTS: u64 = 1 << 9;
+
+/// It reads patches, fetches what is lent, and tells of its progress ([`crate::replication::transfer`]).
+pub const TRANSFERS: u64 = 1 << 10;
 
 /// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
 /// the member's incarnation.

@@ -17,7 +17,7 @@ pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, Subject};
 pub use member::{
     Digest, EXPORTS, FEATURES, FIRST_RELEASE, IDEMPOTENT_WRITES, Member, MemberState, Membership,
-    NAMED_ENDS, OUTLOOKS, TOLD_OF_PASSED, USERS,
+    NAMED_ENDS, OUTLOOKS, TOLD_OF_PASSED, TRANSFERS, USERS,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

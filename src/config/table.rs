@@ -379,6 +379,8 @@ const DATA: &[Directive] = &[
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
         .reload(Reload::RowCache)
         .doc("Memory for the cache of rows; the data itself is on disk, never evicted. 0: chosen automatically."),
+    ours("max-in-flight", bytes(0, u64::MAX as i128), "0", Live)
+        .doc("Memory for requests and replies of 1 MB and more; what does not fit is refused. 0: 60 % of what there is."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
 ];
 

@@ -95,6 +95,8 @@ pub struct Config {
     pub disk_stall_timeout: Option<Duration>,
     /// Bytes for the cache of rows; `None`: chosen from the machine's memory.
     pub maxmemory: Option<u64>,
+    /// Memory for large requests and replies, in bytes; none: chosen by the machine's.
+    pub max_in_flight: Option<u64>,
     /// Databases that SELECT can choose from.
     pub databases: u32,
     /// Where backups are kept, and when they are made.
@@ -249,6 +251,7 @@ impl Config {
             fsync: Fsync::from_text(values.named("appendfsync")),
             disk_free_min: values.number("disk-free-min")?,
             disk_stall_timeout: values.seconds("disk-stall-timeout")?,
+            max_in_flight: Some(values.number("max-in-flight")?).filter(|bytes| *bytes > 0),
             maxmemory: Some(values.number("maxmemory")?).filter(|bytes| *bytes > 0),
             databases: values.number("databases")?,
             backup: BackupConfig::read(values)?,

@@ -278,7 +278,7 @@ counts! {
     CONFLICTS = "redynamo_conflicts_total", "Conditional writes of this node that met versions which it had not seen.";
     EXPIRED_KEYS = "redynamo_expired_keys_total", "Keys deleted because their deadline had passed.";
     GAPS = "redynamo_gaps_total", "Deltas that came before an earlier one of the same row.";
-    HINTS_SKIPPED = "redynamo_hints_skipped_total", "Deltas kept for an owner that is away without a hint, since there were too many.";
+    HINTS_SKIPPED = "redynamo_hints_skipped_total", "Deltas kept for an owner that is away without a hint, since there were too many or the delta was too large.";
     HINTS_DELIVERED = "redynamo_hints_delivered_total", "Hints that their owners, back again, have acknowledged.";
     REGIONS_GIVEN_BACK = "redynamo_regions_given_back_total", "Regions that owners have pulled from this node, which stood in, before it forgot them.";
     SYNC_COMPARED_ROWS = "redynamo_sync_compared_rows_total", "Rows that were compared one by one with a peer, since something in their part of the hash tree differed.";
@@ -290,6 +290,7 @@ counts! {
     PEER_REQUESTS_REFUSED = "redynamo_peer_requests_refused_total", "Requests that were not sent to another node because too many waited for it.";
     PEER_INPUT_BYTES = "redynamo_peer_input_bytes_total", "Bytes received from other nodes.";
     PEER_OUTPUT_BYTES = "redynamo_peer_output_bytes_total", "Bytes sent to other nodes.";
+    TRANSFER_BYTES = "redynamo_transfer_bytes_total", "Bytes of large values and messages that other nodes fetched in parts.";
     STORE_RECOVERIES = "redynamo_store_recoveries_total", "Times that a store which had failed was opened again.";
     LOG_LINES_LEFT_OUT = "redynamo_log_lines_left_out_total", "Lines that were not logged, since there were too many of their kind.";
     CLOCK_SKEW_REJECTED = "redynamo_clock_skew_rejected_total", "Stamps of peers that lay too far ahead to be learned from.";
@@ -377,6 +378,7 @@ families! {
     KEYS_EXPIRING: Gauge = "redynamo_keys_expiring" ["db"], "Keys of the whole cluster that have a deadline, by database.";
     SIBLING_KEYS: Gauge = "redynamo_sibling_keys" ["db"], "Keys of the whole cluster that have several values, by database.";
 
+    IN_FLIGHT_BYTES: Gauge = "redynamo_in_flight_bytes" [], "Bytes of large requests, replies and messages in memory: see max-in-flight.";
     ROW_CACHE_BYTES: Gauge = "redynamo_row_cache_bytes" [], "Bytes of decoded rows kept in memory.";
     ROW_CACHE_HITS: Counter = "redynamo_row_cache_hits_total" [], "Point reads that were answered from memory.";
     ROW_CACHE_MISSES: Counter = "redynamo_row_cache_misses_total" [], "Point reads that the store had to answer.";

@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, Partition, Region};
 use crate::causality::dot::{put_dots, read_dots};
-use crate::causality::{Clock, Dot, Payload, RowChange, Version};
+use crate::causality::{Clock, Dot, Payload, RowChange, Text, Version};
 
 /// Changes of one region, applied together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,6 +101,16 @@ impl Delta {
             .iter()
             .map(|(row, changed)| ROW_BYTES + row.len() + change(changed))
             .sum()
+    }
+
+    /// The texts of its new versions that are not whole, each with its row and its dot.
+    pub fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> {
+        self.rows.iter().flat_map(|(row, change)| {
+            change.new.iter().filter_map(move |version| {
+                let text = version.payload.text()?;
+                text.large().map(|_| (row, version.dot, text))
+            })
+        })
     }
 
     /// Appends the delta. Nothing may stand behind it: see [`Delta::read`].

@@ -9,6 +9,7 @@ mod reading;
 mod row_edit;
 mod savepoint;
 mod score;
+mod strings;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use super::image::Image;
 use super::look::Look;
 use super::order;
 use super::row::RowKey;
+use super::text::ReadText;
 use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
@@ -31,7 +33,7 @@ use crate::causality::context::{Context, ContextError, Sealer};
 use crate::causality::counter::{Seen, seen_by_replacing, seen_in, seen_over, share_of};
 use crate::causality::expiry::{self, Deadline};
 use crate::causality::{
-    Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Value, Version,
+    Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Text, Value, Version,
 };
 use crate::ring::partition::Partitions;
 pub use savepoint::Became;
@@ -277,20 +279,6 @@ impl<'a> Draft<'a> {
         self.context.actor
     }
 
-    /// The string at `key`, if the key is there.
-    ///
-    /// # Errors
-    /// [`Fault::WrongKind`] for a collection.
-    pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        self.looked = true;
-        let now = self.now();
-        if self.row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
-            return Err(Fault::WrongKind);
-        }
-        let row = self.row(key)?;
-        Ok(Visible::of(row.cell.versions(), now).map(|visible| visible.text()))
-    }
-
     /// Whether `key` is there.
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
         self.looked = true;
@@ -327,12 +315,17 @@ impl<'a> Draft<'a> {
     pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
         self.looked = true;
         let now = self.now();
-        let row = self.row(key)?;
-        Ok(Image::of(&row.cell, now))
+        let cell = self.row(key)?.cell.clone();
+        Ok(Image::of(&*self.load_cell(cell)?, now))
     }
 
     /// Writes a string in place of all that is there.
     pub fn set(&mut self, key: &[u8], data: Bytes, ttl: Ttl) -> Result<(), Fault> {
+        self.set_text(key, data.into(), ttl)
+    }
+
+    /// Like [`Draft::set`], for a text that is whole or open.
+    pub fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
         self.looked |= ttl == Ttl::Keep;
         let at = self.locate(key)?;
         let carried = match (ttl, self.rows[at].more) {
@@ -347,6 +340,10 @@ impl<'a> Draft<'a> {
     /// with its time to live. Siblings stay: nothing of them is in what is written, and a client
     /// may have been told that they are safe.
     pub fn amend(&mut self, key: &[u8], data: Bytes) -> Result<(), Fault> {
+        self.amend_text(key, data.into())
+    }
+
+    fn amend_text(&mut self, key: &[u8], data: Text) -> Result<(), Fault> {
         self.looked = true;
         if self.row(key)?.more {
             self.end_collections(key, Ttl::Keep)?;
@@ -596,7 +593,7 @@ impl Row {
         Changed {
             row: key,
             before,
-            after: cell,
+            after: strings::with_patches(cell),
             made,
             superseded,
         }

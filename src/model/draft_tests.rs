@@ -533,7 +533,7 @@ proptest! {
             }
             for row in sides[at].cells.values() {
                 if let Some(visible) = Visible::of(row.versions(), NOW + later) {
-                    prop_assert_eq!(visible.integer(), parse_i64(&visible.text()));
+                    prop_assert_eq!(visible.integer(), parse_i64(visible.text().whole()));
                 }
             }
             untold[at].extend(changed);

@@ -16,17 +16,22 @@ pub struct Image {
 }
 
 impl Image {
-    /// The image of `cell` at `now`; none when the key is absent.
+    /// The image of a [loaded](super::ReadText::load_cell) cell at `now`; none when the key is absent.
     pub fn of(cell: &Cell, now: u64) -> Option<Image> {
         let visible = Visible::of(cell.versions(), now)?;
         let first = visible.winner().map(|(version, _)| version.dot);
         let siblings = visible
             .values()
             .filter(|(version, _)| Some(version.dot) != first)
-            .map(|(version, value)| (value.data.clone(), visible.deadline_of(version, value)))
+            .map(|(version, value)| {
+                (
+                    value.data.whole().clone(),
+                    visible.deadline_of(version, value),
+                )
+            })
             .collect();
         Some(Image {
-            winner: (visible.text(), visible.deadline()),
+            winner: (visible.text().whole().clone(), visible.deadline()),
             siblings,
         })
     }

@@ -10,6 +10,7 @@ use super::compact::CompactLimits;
 use super::image::Image;
 use super::order;
 use super::row::RowKey;
+use super::text::ReadText;
 use super::view::{CellScroll, Fault, View};
 use super::visible::Visible;
 use crate::base::kind::{Kind, RowRole, Tag};
@@ -105,7 +106,7 @@ pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
 pub struct Element {
     /// What it is called: a member, a field, a position.
     pub name: Bytes,
-    /// Its versions.
+    /// Its versions, with their texts whole.
     pub cell: Arc<Cell>,
 }
 
@@ -113,7 +114,7 @@ impl Element {
     /// Its value: the winner, with what counters add.
     pub fn text(&self, now: u64) -> Bytes {
         Visible::of(self.cell.versions(), now)
-            .map(|visible| visible.text())
+            .map(|visible| visible.text().whole().clone())
             .unwrap_or_default()
     }
 }
@@ -181,8 +182,8 @@ impl HeadFacts {
 /// Exported elements of a page, and where to go on if there may be more.
 pub type ExportedElements = (Vec<ExportedElement>, Option<Bytes>);
 
-/// Reading a key's rows.
-pub trait Look {
+/// Reading a key's rows. The texts of all but head rows come whole.
+pub trait Look: ReadText {
     /// Wall time, in milliseconds since the epoch.
     fn now(&self) -> u64;
 
@@ -599,7 +600,7 @@ impl View<'_> {
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.rows(&self.head_row(key), tag);
-        let rows = self.row_source().scroll(&from, &to)?;
+        let rows = self.source().scroll(&from, &to)?;
         Ok(elements(rows, held, View::now(self)))
     }
 
@@ -612,7 +613,7 @@ impl View<'_> {
         span: Span,
     ) -> Result<impl Iterator<Item = Result<Element, Fault>> + Send + use<>, Fault> {
         let (from, to) = span.rows(&self.head_row(key), tag);
-        let rows = self.row_source().scroll_back(&from, &to)?;
+        let rows = self.source().scroll_back(&from, &to)?;
         Ok(elements(rows, held, View::now(self)))
     }
 }
@@ -638,11 +639,11 @@ impl Look for View<'_> {
     }
 
     fn chance(&mut self) -> u64 {
-        self.row_source().chance()
+        self.source().chance()
     }
 
     fn compact_limits(&mut self) -> CompactLimits {
-        self.row_source().compact_limits()
+        self.source().compact_limits()
     }
 
     fn head_row(&self, key: &[u8]) -> Bytes {
@@ -650,15 +651,20 @@ impl Look for View<'_> {
     }
 
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.row_source().head(row)
+        let cell = self.source().head(row)?;
+        self.load_element(row, cell)
     }
 
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.row_source().range(from, to, limit)
+        let (mut rows, next) = self.source().range(from, to, limit)?;
+        self.load_elements(&mut rows)?;
+        Ok((rows, next))
     }
 
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.row_source().range_back(from, to, limit)
+        let (mut rows, next) = self.source().range_back(from, to, limit)?;
+        self.load_elements(&mut rows)?;
+        Ok((rows, next))
     }
 
     fn outermost_row(
@@ -666,15 +672,17 @@ impl Look for View<'_> {
         kin: &Bytes,
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        self.row_source().outermost(kin, last)
+        let mut found = self.source().outermost(kin, last)?;
+        self.load_elements(found.as_mut_slice())?;
+        Ok(found)
     }
 
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        self.row_source().rank(row)
+        self.source().rank(row)
     }
 
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        self.row_source().at_rank(kin, rank)
+        self.source().at_rank(kin, rank)
     }
 
     fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {

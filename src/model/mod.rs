@@ -17,6 +17,7 @@ pub mod reindex;
 pub mod row;
 pub mod score;
 pub mod summarize;
+pub mod text;
 pub mod view;
 pub mod visible;
 
@@ -27,5 +28,6 @@ pub use image::Image;
 pub use look::{Element, HeldKind, KeyContents, Look, Span};
 pub use row::RowKey;
 pub use summarize::TouchedRow;
+pub use text::{ReadText, TextSizes};
 pub use view::{Fault, RowSource, View};
 pub use visible::Visible;

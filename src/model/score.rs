@@ -52,7 +52,7 @@ impl Visible<'_> {
     pub fn score(&self) -> f64 {
         score_of(
             self.versions(),
-            self.winner().map(|(_, value)| of_value(&value.data)),
+            self.winner().map(|(_, value)| of_value(value.data.whole())),
         )
     }
 }

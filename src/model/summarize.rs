@@ -139,7 +139,7 @@ pub fn index_of(head: &[u8], tag: Tag, row: &[u8], cell: &Cell) -> Option<(Bytes
     let (_, name) = RowKey::split(row).filter(|_| tag.role() != RowRole::Index)?;
     let name = match index {
         Tag::HASH_ENDS => [&visible.deadline().ms()?.to_be_bytes(), name].concat(),
-        Tag::STREAM_PENDING => by_owner(name, &visible.winner()?.1.data)?,
+        Tag::STREAM_PENDING => by_owner(name, visible.winner()?.1.data.whole())?,
         _ => [
             &place_of(visible.score()).to_be_bytes(),
             name.get(HASH_BYTES..)?,

@@ -1,5 +1,6 @@
 //! Reading rows: where they come from, and the view that commands which change nothing are given.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,12 +10,15 @@ use super::image::Image;
 use super::look::{Look, PAGE, RowPage};
 use super::rank;
 use super::row::RowKey;
+use super::text::{ReadText, TextSizes};
 use super::visible::Visible;
+use crate::base::budget::{Budget, NO_MEMORY};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
-use crate::causality::{Cell, Clock, Moment};
+use crate::causality::text::Paged;
+use crate::causality::{Cell, Clock, Moment, Text};
 
 /// Why rows could not be read or changed, through no fault of the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,6 +41,12 @@ pub enum Fault {
     /// A collection that is asked for places has more rows than are counted at a time: to be asked again.
     #[error("a large collection is still being counted")]
     Uncounted,
+    /// A large value does not fit beside what is in flight.
+    #[error("{NO_MEMORY}")]
+    NoMemory,
+    /// A delta patches a version of this row that is not here: nothing of it was applied.
+    #[error("the version that it changes is not here")]
+    NoBase(Bytes),
     /// A script has kept others from the rows for too long; what their clients are told.
     #[error("{0}")]
     Busy(String),
@@ -115,6 +125,26 @@ pub trait RowSource {
             next = rest;
         }
         Ok(Box::new(rows.into_iter().map(Ok)))
+    }
+
+    /// A range, which is not large, of a text of one of these rows.
+    fn read_pages(&mut self, _paged: &Paged, _range: Range<usize>) -> Result<Bytes, Fault> {
+        Err(Fault::Store("these rows have no pages".into()))
+    }
+
+    /// A text of one of these rows as it is now, whatever is written while it is read: whole or open.
+    fn open_pages(&mut self, _paged: &Paged) -> Result<Text, Fault> {
+        Err(Fault::Store("these rows have no pages".into()))
+    }
+
+    /// The sizes at which texts change their form.
+    fn text_sizes(&self) -> TextSizes {
+        TextSizes::default()
+    }
+
+    /// What large texts count against while they are in memory.
+    fn budget(&self) -> Option<Arc<Budget>> {
+        None
     }
 
     /// All that has been seen of the region: what ends a collection names it.
@@ -203,10 +233,6 @@ impl<'a> View<'a> {
         self.db
     }
 
-    pub(super) fn row_source(&mut self) -> &mut dyn RowSource {
-        self.row_source
-    }
-
     /// Wall time of the view, in milliseconds since the epoch.
     pub fn now(&self) -> u64 {
         self.moment.now
@@ -222,11 +248,17 @@ impl<'a> View<'a> {
         self.row_source.usage(self.db, key, self.moment.now)
     }
 
-    /// The string at `key`, if the key is there.
+    /// All bytes of the string at `key`: see [`View::string`].
+    pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        let text = self.string(key)?;
+        text.map(|text| self.load_text(&text)).transpose()
+    }
+
+    /// The string at `key`, if the key is there, without reading a large one.
     ///
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
-    pub fn text(&mut self, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+    pub fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
         let cell = self.cell(key)?;
         if cell.summary().is_some() && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);
@@ -264,6 +296,12 @@ impl<'a> View<'a> {
     /// All that a reader may see of `key`, to be kept or written elsewhere.
     pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
         let cell = self.cell(key)?;
-        Ok(Image::of(&cell, self.now()))
+        Ok(Image::of(&*self.load_cell(cell)?, self.now()))
+    }
+}
+
+impl ReadText for View<'_> {
+    fn source(&mut self) -> &mut dyn RowSource {
+        self.row_source
     }
 }

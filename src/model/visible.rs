@@ -7,7 +7,7 @@ use super::score;
 use crate::base::num::parse_i64;
 use crate::causality::counter::{seen_over, share_of, total};
 use crate::causality::expiry::{Deadline, of_key, of_value};
-use crate::causality::{Payload, Value, Version};
+use crate::causality::{Payload, Text, Value, Version};
 
 /// A key that is there.
 #[derive(Debug, Clone)]
@@ -85,7 +85,8 @@ impl<'a> Visible<'a> {
     }
 
     /// The string: the winner, with what the shares add if it is a number. Of a score that was raised: its value.
-    pub fn text(&self) -> Bytes {
+    pub fn text(&self) -> Text {
+        let spelled = |number: i128| Bytes::from(number.to_string()).into();
         let of_score = || {
             self.row
                 .iter()
@@ -93,11 +94,11 @@ impl<'a> Visible<'a> {
                 .any(|(_, share)| share.reached.is_some())
         };
         match (self.winner, self.shares) {
-            (_, Some(_)) if of_score() => score::to_value(self.score()),
+            (_, Some(_)) if of_score() => score::to_value(self.score()).into(),
             (Some((_, value)), None) => value.data.clone(),
-            (None, shares) => shares.unwrap_or(0).to_string().into(),
-            (Some((_, value)), Some(shares)) => match parse_i64(&value.data) {
-                Some(base) => shares.saturating_add(base.into()).to_string().into(),
+            (None, shares) => spelled(shares.unwrap_or(0)),
+            (Some((_, value)), Some(shares)) => match parse_i64(value.data.whole()) {
+                Some(base) => spelled(shares.saturating_add(base.into())),
                 // A concurrent SET made it a word: increments have nothing to add to.
                 None => value.data.clone(),
             },
@@ -107,10 +108,10 @@ impl<'a> Visible<'a> {
     /// The string as the integer that it spells, without spelling it out first.
     pub fn integer(&self) -> Option<i64> {
         match (self.winner, self.shares) {
-            (Some((_, value)), None) => parse_i64(&value.data),
+            (Some((_, value)), None) => parse_i64(value.data.whole()),
             (None, shares) => i64::try_from(shares.unwrap_or(0)).ok(),
             (Some((_, value)), Some(shares)) => {
-                i64::try_from(shares.saturating_add(parse_i64(&value.data)?.into())).ok()
+                i64::try_from(shares.saturating_add(parse_i64(value.data.whole())?.into())).ok()
             }
         }
     }

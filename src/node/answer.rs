@@ -1,7 +1,8 @@
 //! What this node answers its peers.
 //!
 //! A request takes effect before [`Node::answer`] returns, in the order in which requests arrive; only what must wait for
-//! the disk or for others is left to the future it returns.
+//! the disk or for others is left to the future it returns. The exceptions are in [`lines`](super::lines) and
+//! [`deltas`](super::deltas).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,10 +20,9 @@ use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
-use crate::metrics;
-use crate::model::{Delta, Fault};
+use crate::model::Fault;
 use crate::peer::{FeedStep, IdempotencyId, Request, Response};
-use crate::replica::{Applied, Described, LeafHashes, rows_said};
+use crate::replica::{Described, LeafHashes, rows_said};
 use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
@@ -30,15 +30,12 @@ use crate::replication::{Started, Task};
 use crate::storage::Ticket;
 use crate::storage::backup::FramePosition;
 
-/// A delta with this many rows takes tens of milliseconds, and is applied in a separate task.
-const MANY_ROWS: usize = 10_000;
-
 /// What will be answered.
 pub(super) type Answer = BoxFuture<'static, Response>;
 
 impl Node {
-    /// Does what `from` asks, and answers.
-    pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
+    /// Does at once what `from` asks, and answers.
+    pub(super) fn answer_now(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
         if !concerns_no_rows(&request)
             && let Err(fault) = self.replica().intake().check_sound()
         {
@@ -123,17 +120,21 @@ impl Node {
                     self.execute(from, (db, args), quorum, (hops, idempotency_id, until_ms));
                 self.answer_late(answer)
             }
-            Request::Apply {
-                delta,
-                term,
-                conditional,
-                exact,
-            } => self.apply(from, (delta, exact), term, conditional),
-            Request::Keep {
-                owner,
-                delta,
-                conditional,
-            } => self.keep_hint(from, owner, delta, conditional),
+            Request::Apply { .. } | Request::Keep { .. } => self.receive(from, request),
+            Request::Lent {
+                loan,
+                region,
+                is_delta,
+            } => self.answer_lent(from, (loan, region, is_delta)),
+            Request::Read(number, range) => {
+                let transfers = self.coordinator.transfers.clone();
+                async move { transfers.read(number, range).await }.boxed()
+            }
+            Request::Progress(regions) => {
+                let known = regions.into_iter().filter(|it| self.replica().knows(*it));
+                self.coordinator.progress.hear(known);
+                now(Response::Done)
+            }
             Request::Written { region, dots } => {
                 let terms = self.coordinator.written_under(region, &dots);
                 now(terms.map_or_else(|| Response::Refused("forgotten".into()), Response::Terms))
@@ -149,7 +150,10 @@ impl Node {
                     match self.replica().answer(region, &row, &dots) {
                         // The peer may count this node among those that have it.
                         Ok(answer) => {
-                            self.stored(self.replica().submitted(region), Response::Row(answer))
+                            let transfers = &self.coordinator.transfers;
+                            let answer =
+                                transfers.to_answer(from, Some(region), Response::Row(answer));
+                            self.stored(self.replica().submitted(region), answer)
                         }
                         Err(fault) => now(refused(fault)),
                     }
@@ -176,7 +180,7 @@ impl Node {
                 key_ranges,
                 catch_up,
                 names_end,
-            } => self.key_ranges(region, key_ranges, Work::of(catch_up), names_end),
+            } => self.key_ranges((from, region), key_ranges, Work::of(catch_up), names_end),
             Request::Held {
                 region,
                 leaves,
@@ -186,9 +190,9 @@ impl Node {
             Request::LeafRows {
                 region,
                 leaves,
-                from,
+                from: first,
                 catch_up,
-            } => self.leaf_rows(region, leaves, from, Work::of(catch_up)),
+            } => self.leaf_rows((from, region), leaves, first, Work::of(catch_up)),
             Request::Backup {
                 name,
                 number,
@@ -275,10 +279,11 @@ impl Node {
             }
             Request::Part(number) => {
                 let coordinator = self.coordinator.clone();
-                async move { coordinator.long_replies.next_part(number).await }.boxed()
+                async move { coordinator.long_replies.next_part(from, number).await }.boxed()
             }
             Request::Enough(number) => {
                 self.coordinator.long_replies.forget(number);
+                self.coordinator.transfers.end(number);
                 now(Response::Done)
             }
             Request::Probe { node, life } => {
@@ -289,20 +294,17 @@ impl Node {
     }
 
     /// Whether a request may take long before it takes effect: what comes after it, pings among them, must not wait for it.
-    /// A script is one, or has to wait for one; a change of very many rows is another.
+    /// Any command may, and so may what looks at many regions, since long work may hold one of them.
     pub fn may_take_long(&self, request: &Request) -> bool {
-        match request {
-            Request::Execute { args, .. } if element_export::may_run_scripts(args) => true,
-            Request::Apply { delta, .. } | Request::Keep { delta, .. }
-                if delta.rows.len() >= MANY_ROWS =>
-            {
-                true
-            }
-            // Stays in order: the request that leaves the queue must not overtake the one that
-            // enters it.
-            Request::Await(_) => false,
-            request => !concerns_no_rows(request) && self.coordinator.scripts.running.any_holds(),
-        }
+        matches!(
+            request,
+            Request::Execute { .. }
+                | Request::Roots(_)
+                | Request::Tally(_)
+                | Request::Clear { .. }
+                | Request::Describe
+                | Request::Feed { .. }
+        )
     }
 
     /// Answers a node that was removed and may not know it, whose view of owners and layouts no
@@ -420,111 +422,6 @@ impl Node {
         }
     }
 
-    /// Applies a delta whatever its term. If its coordinator was deposed or had not seen all
-    /// versions, the answer reports that instead of a plain acknowledgement.
-    fn apply(
-        self: &Arc<Self>,
-        from: NodeId,
-        (delta, exact): (Delta, bool),
-        term: Option<Term>,
-        conditional: bool,
-    ) -> Answer {
-        let region = delta.region;
-        let began = Instant::now();
-        if !self.replica().knows(region) {
-            return now(stranger(region));
-        }
-        if delta.rows.len() >= MANY_ROWS {
-            self.env.step_aside();
-        }
-        let applied = match self.replica().apply(&delta, self.env.now_ms(), conditional) {
-            Ok(applied) => applied,
-            Err(fault) => return now(refused(fault)),
-        };
-        self.coordinator
-            .idempotent_writes
-            .note(delta.answered.as_deref());
-        if let Some(term) = term.filter(|_| exact) {
-            self.coordinator.note_written(&delta, term);
-        }
-        // After it was applied: a coordinator that is granted a later term from now on will read
-        // it.
-        let known = self.replica().terms().latest(region.partition);
-        if let Some(term) = term.filter(|term| *term > known) {
-            // The coordinator has stored its term, and will send it again if storing fails here.
-            let _ = self.replica().terms().adopt(region.partition, term);
-        }
-        let deposed = term
-            .filter(|term| *term < known)
-            .map(|_| Response::Deposed(known));
-        self.applied((from, &delta), applied, deposed, began)
-    }
-
-    /// Applies a delta for an owner that is away, and keeps it for that owner.
-    fn keep_hint(
-        self: &Arc<Self>,
-        from: NodeId,
-        owner: NodeId,
-        delta: Delta,
-        conditional: bool,
-    ) -> Answer {
-        if !self.replica().knows(delta.region) {
-            return now(stranger(delta.region));
-        }
-        let began = Instant::now();
-        match self
-            .replica()
-            .keep(owner, &delta, self.env.now_ms(), conditional)
-        {
-            Ok(applied) => {
-                self.coordinator
-                    .idempotent_writes
-                    .note(delta.answered.as_deref());
-                self.applied((from, &delta), applied, None, began)
-            }
-            Err(fault) => now(refused(fault)),
-        }
-    }
-
-    /// Acknowledges a delta once it is stored, and whatever it shows to be missing was fetched from the sender.
-    fn applied(
-        self: &Arc<Self>,
-        (from, delta): (NodeId, &Delta),
-        applied: Applied,
-        deposed: Option<Response>,
-        began: Instant,
-    ) -> Answer {
-        let region = delta.region;
-        let missing = self.missed_updates.note(delta, applied.missed_updates);
-        let done = match deposed {
-            Some(deposed) => deposed,
-            None if applied.conflict => Response::Conflict,
-            None if self.replica().identity().is_amnesiac() => Response::NonVoting,
-            None => Response::Done,
-        };
-        let this = self.clone();
-        let stored = if missing.is_empty() {
-            self.stored(applied.ticket, done)
-        } else {
-            async move {
-                let is_whole = this.clone().fill(from, region, missing).await;
-                let done = if is_whole || !matches!(done, Response::Done) {
-                    done
-                } else {
-                    Response::NonVoting
-                };
-                this.stored(this.replica().submitted(region), done).await
-            }
-            .boxed()
-        };
-        async move {
-            let done = stored.await;
-            metrics::REPLICA_DURATION.note(0, began.elapsed());
-            done
-        }
-        .boxed()
-    }
-
     /// Grants terms unless later ones are known. A node that may have forgotten a grant, or what
     /// was acknowledged, grants nothing that counts.
     fn grant(&self, claims: &[(Partition, Term)]) -> Answer {
@@ -538,7 +435,7 @@ impl Node {
     }
 
     /// Answers `done` once the store has what came before it.
-    fn stored(&self, ticket: Ticket, done: Response) -> Answer {
+    pub(super) fn stored(&self, ticket: Ticket, done: Response) -> Answer {
         let committer = self.replica().committer().clone();
         if ticket <= committer.committed() {
             return now(done);
@@ -573,7 +470,7 @@ impl Node {
     /// Compares key ranges for a peer's sync, throttled as background work on this node too.
     fn key_ranges(
         self: &Arc<Self>,
-        region: Region,
+        (from, region): (NodeId, Region),
         key_ranges: Vec<Described>,
         work: Work,
         names_end: bool,
@@ -606,7 +503,8 @@ impl Node {
                     throttle
                         .take_rows_within(work, rows, bytes, this.options.peer_timeout)
                         .await;
-                    Response::Compared(found)
+                    let transfers = &this.coordinator.transfers;
+                    transfers.to_answer(from, Some(region), Response::Compared(found))
                 }
                 Some(Err(fault)) => refused(fault),
                 None => Response::Refused("stopping".into()),
@@ -667,7 +565,7 @@ impl Node {
     /// view.
     fn leaf_rows(
         self: &Arc<Self>,
-        region: Region,
+        (peer, region): (NodeId, Region),
         leaves: Vec<LeafHashes>,
         from: Bytes,
         work: Work,
@@ -691,7 +589,8 @@ impl Node {
                         .throttle
                         .take_rows_within(work, rows, bytes, this.options.peer_timeout)
                         .await;
-                    Response::LeafRows(found)
+                    let transfers = &this.coordinator.transfers;
+                    transfers.to_answer(peer, Some(region), Response::LeafRows(found))
                 }
                 Some(Err(fault)) => refused(fault),
                 None => Response::Refused("stopping".into()),
@@ -740,6 +639,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Users { .. }
             | Request::Leave(_)
             | Request::Enough(_)
+            | Request::Progress(_)
             | Request::Backup { .. }
     )
 }
@@ -747,31 +647,20 @@ fn concerns_no_rows(request: &Request) -> bool {
 /// Whether a request cannot be answered without the rows of a region. Commands look for themselves, and wait.
 fn wants_rows_of(request: &Request, held: Region) -> bool {
     match request {
-        Request::Apply { delta, .. } | Request::Keep { delta, .. } => delta.region == held,
-        Request::Row { region, .. }
-        | Request::Leaves { region, .. }
-        | Request::Compare { region, .. }
-        | Request::Held { region, .. }
-        | Request::LeafRows { region, .. }
-        | Request::Scan { region, .. }
-        | Request::Has { region, .. }
-        | Request::Pull(region)
-        | Request::Snapshot(region)
-        | Request::Incarnation(region) => *region == held,
         Request::Roots(partitions) => partitions.contains(&held.partition),
         Request::Tally(regions) | Request::Clear { regions, .. } => regions.contains(&held),
-        _ => false,
+        request => request.region() == Some(held),
     }
 }
 
-fn now(response: Response) -> Answer {
+pub(super) fn now(response: Response) -> Answer {
     ready(response).boxed()
 }
 
-fn refused(fault: Fault) -> Response {
+pub(super) fn refused(fault: Fault) -> Response {
     Response::Refused(fault.to_string())
 }
 
-fn stranger(region: Region) -> Response {
+pub(super) fn stranger(region: Region) -> Response {
     Response::Refused(format!("{region} does not exist here"))
 }

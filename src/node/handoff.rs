@@ -174,12 +174,16 @@ impl Handoff {
         // All leave before the first is waited for, in their order.
         let sent: Vec<_> = hints
             .into_iter()
-            .map(|(number, _, delta)| (number, self.send_hint(owner, delta)))
+            .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
             .collect();
         let time_limit = self.core.coordinator.timeout * 5;
-        let arrived = sent.into_iter().map(|(number, calls)| async move {
+        let arrived = sent.into_iter().map(|(number, region, calls)| async move {
             // If this node has become the only owner there are no calls: it has the delta already.
-            let answers = timeout(time_limit, join_all(calls)).await;
+            let answers = self
+                .core
+                .coordinator
+                .within(Some(region), time_limit, join_all(calls))
+                .await;
             answers
                 .is_ok_and(|answers| answers.iter().all(has_it))
                 .then_some(number)
@@ -210,7 +214,7 @@ impl Handoff {
             exact: false,
         };
         to.into_iter()
-            .map(|peer| self.core.env.call(peer, &request))
+            .map(|peer| self.core.coordinator.transfers.call(peer, &request))
             .collect()
     }
 

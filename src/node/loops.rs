@@ -11,6 +11,7 @@ use super::shared::NodeCore;
 use crate::base::id::Region;
 use crate::env::blocking;
 use crate::model::Fault;
+use crate::peer::Request;
 use crate::replica::Intake;
 use crate::replication::repair::throttle::{INTERVAL, Work};
 
@@ -19,6 +20,8 @@ const REAP_PAUSE: Duration = Duration::from_millis(100);
 const QUEUES_PAUSE: Duration = Duration::from_millis(500);
 /// How often to check for siblings that a deposed coordinator left.
 const SIBLINGS_PAUSE: Duration = Duration::from_millis(500);
+/// The pause between two turns at reclaiming room: while there is more to do, and otherwise.
+const ROOM_PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Housekeeping turns between two checkpoints, which write clocks and let the store tidy itself.
 const TURNS_TO_CHECKPOINT: u32 = 240;
@@ -160,6 +163,41 @@ impl Chores {
         }
     }
 
+    /// Gives back the room of large values that were deleted.
+    pub(super) async fn room_loop(self: Arc<Self>) {
+        while !self.core.is_stopping() {
+            let replica = self.core.replica().clone();
+            let turn = replica
+                .has_room_to_reclaim()
+                .then(|| blocking(&*self.core.env, move || replica.reclaim_room()));
+            let has_more = match turn {
+                Some(turn) => turn.await.unwrap_or(Ok(false)),
+                None => Ok(false),
+            };
+            let has_more =
+                has_more.inspect_err(|fault| tracing::debug!(%fault, "no room reclaimed"));
+            sleep(if has_more == Ok(true) {
+                ROOM_PAUSES.0
+            } else {
+                ROOM_PAUSES.1
+            })
+            .await;
+        }
+    }
+
+    /// Tells the other nodes where this one is busy with something large.
+    pub(super) async fn progress_loop(self: Arc<Self>) {
+        let coordinator = &self.core.coordinator;
+        while !self.core.is_stopping() {
+            let request = Request::Progress(coordinator.progress.next_news().await);
+            let view = coordinator.view.load();
+            let others = view.nodes.keys().filter(|node| **node != view.me);
+            for node in others.filter(|node| coordinator.transfers.can(**node)) {
+                drop(self.core.env.call(*node, &request));
+            }
+        }
+    }
+
     pub(super) async fn queues_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(QUEUES_PAUSE).await;
@@ -180,6 +218,7 @@ impl Chores {
         while !self.core.is_stopping() && self.core.replica().intake().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
             self.core.coordinator.long_replies.forget_idle();
+            self.core.coordinator.transfers.forget_idle();
             let replica = self.core.replica().clone();
             let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
             let done = blocking(&*self.core.env, move || {

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use super::Node;
 use crate::base::id::{NodeId, Region};
@@ -80,7 +79,11 @@ impl Node {
             let _place = self.missed_updates.places.acquire().await;
             self.coordinator.syncs.compare_row(from, region, &row).await
         };
-        match timeout(self.options.peer_timeout, fetching).await {
+        match self
+            .coordinator
+            .within(Some(region), self.options.peer_timeout, fetching)
+            .await
+        {
             Ok(Ok(())) => {
                 metrics::repaired(Cause::Gap, 1);
                 self.missed_updates.open.lock().remove(&(region, row));

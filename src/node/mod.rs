@@ -7,10 +7,12 @@ mod answer;
 mod backup;
 mod catch_up;
 mod current;
+mod deltas;
 mod describe;
 mod gossip;
 mod handoff;
 mod layout;
+mod lines;
 mod loops;
 mod membership;
 mod missed_updates;
@@ -221,6 +223,8 @@ impl Node {
         self.spawn(self.handoff.clone().give_back_loop(is_restoring));
         self.spawn(self.chores.clone().reap_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
+        self.spawn(self.chores.clone().room_loop());
+        self.spawn(self.chores.clone().progress_loop());
         self.spawn(self.chores.clone().queues_loop());
         self.spawn(self.chores.clone().siblings_loop());
     }

@@ -1,4 +1,6 @@
-//! Requests and responses as bytes.
+//! Requests as bytes.
+
+mod response;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -20,6 +22,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::causality::cell::{Cell, RowAnswer, RowChange};
 use crate::causality::dot::{put_dots, read_dots};
+use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
 use crate::commands::acl::UserRecord;
@@ -27,6 +30,9 @@ use crate::model::delta::{put_region, read_region};
 use crate::replica::{Difference, LeafHashes, Tally};
 use crate::resp::Reply;
 use crate::storage::backup::FramePosition;
+
+/// Most bytes of a loan that are handed out at once.
+const MAX_PART_BYTES: usize = 4 << 20;
 
 impl Request {
     /// Appends number and content, for a peer that can do `features`.
@@ -59,22 +65,8 @@ impl Request {
                 out.put_u8(41);
                 out.put_u64(*number);
             }
-            Request::Execute {
-                hops,
-                db,
-                quorum,
-                args,
-                idempotency_id,
-                until_ms,
-            } => {
-                let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
-                out.put_u8(if until_ms.is_some() { 43 } else { 3 });
-                until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
-                out.put_u8(*hops);
-                out.put_u8(db.0);
-                put_quorum(*quorum, out);
-                put_all(out, args, |out, arg| put_bytes(out, arg));
-                put_idempotency_id(*idempotency_id, features, out);
+            Request::Execute { .. } => {
+                put_execute(self, features, out, |out, arg| put_bytes(out, arg))
             }
             Request::Apply {
                 delta,
@@ -255,6 +247,26 @@ impl Request {
                 out.put_u8(37);
                 out.put_u64(*number);
             }
+            Request::Lent {
+                loan,
+                region,
+                is_delta,
+            } => {
+                out.put_u8(50);
+                loan.put(out);
+                put_region(*region, out);
+                out.put_u8((*is_delta).into());
+            }
+            Request::Read(number, range) => {
+                out.put_u8(51);
+                out.put_u64(*number);
+                out.put_u32(range.start as u32);
+                out.put_u32(range.len() as u32);
+            }
+            Request::Progress(regions) => {
+                out.put_u8(52);
+                put_all(out, regions, |out, region| put_region(*region, out));
+            }
             Request::Written { region, dots } => {
                 out.put_u8(46);
                 put_region(*region, out);
@@ -374,6 +386,17 @@ impl Request {
                 number: reader.u64()?,
                 step: FeedStep::read(reader)?,
             },
+            50 => Request::Lent {
+                loan: Loan::read(reader)?,
+                region: read_region(reader)?,
+                is_delta: reader.u8()? != 0,
+            },
+            51 => {
+                let (number, start) = (reader.u64()?, reader.u32()? as usize);
+                let len = (reader.u32()? as usize).min(MAX_PART_BYTES);
+                Request::Read(number, start..start + len)
+            }
+            52 => Request::Progress(read_all(reader, read_region)?),
             39 => Request::Describe,
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),
@@ -402,259 +425,32 @@ impl Request {
     }
 }
 
-impl Response {
-    /// Appends number and content.
-    pub fn put(&self, out: &mut BytesMut) {
-        match self {
-            Response::Pong {
-                digest,
-                health,
-                now_ms,
-                outlook,
-            } => {
-                out.put_u8(1);
-                digest.put(out);
-                health.put(out);
-                out.put_u64(*now_ms);
-                outlook.iter().for_each(|outlook| outlook.put(out));
-            }
-            Response::Members(members) => {
-                out.put_u8(2);
-                members.put(out);
-            }
-            Response::Reply { reply, wrote } => {
-                out.put_u8(3);
-                out.put_u8(wrote.is_some().into());
-                if let Some((region, dot)) = wrote {
-                    put_region(*region, out);
-                    dot.put(out);
-                }
-                reply.put(out);
-            }
-            Response::Done => out.put_u8(4),
-            Response::Refused(why) => {
-                out.put_u8(5);
-                put_bytes(out, why.as_bytes());
-            }
-            Response::Row(answer) => {
-                out.put_u8(6);
-                answer.change.put(out);
-                put_dots(out, &answer.unseen);
-                out.put_u128(answer.digest);
-            }
-            Response::Roots { regions, votes } => {
-                out.put_u8(7);
-                out.put_u8((*votes).into());
-                put_all(out, regions, |out, (region, root, clock)| {
-                    put_region(*region, out);
-                    out.put_u128(*root);
-                    out.put_u64(*clock);
-                });
-            }
-            Response::Snapshot(snapshot) => {
-                out.put_u8(8);
-                put_snapshot(snapshot, out);
-            }
-            Response::Leaves(hashes) => {
-                out.put_u8(9);
-                put_all(out, hashes, |out, hash| out.put_u128(*hash));
-            }
-            Response::LeafRows(Difference {
-                rows,
-                lacking,
-                next,
-                incarnation,
-            }) => {
-                out.put_u8(10);
-                put_all(out, rows, |out, (row, cell)| {
-                    put_bytes(out, row);
-                    cell.put(out);
-                });
-                put_all(out, lacking, |out, hash| out.put_u128(*hash));
-                put_option(out, next.as_ref(), |out, (place, row)| {
-                    out.put_u16(*place);
-                    put_bytes(out, row);
-                });
-                out.put_u64(*incarnation);
-            }
-            Response::Compared(found) => {
-                let named = found.reached.as_ref().and_then(|reached| reached.key_range);
-                out.put_u8(if named.is_some() { 23 } else { 21 });
-                put_found(out, found);
-                named.iter().for_each(|key_range| out.put_u32(*key_range));
-            }
-            Response::Held(held) => {
-                out.put_u8(24);
-                put_held(out, held);
-            }
-            Response::Backup(read) => {
-                out.put_u8(25);
-                put_option(out, read.as_ref(), |out, (frame, next)| {
-                    put_bytes(out, frame);
-                    put_place(out, next);
-                });
-            }
-            Response::Number(number) => {
-                out.put_u8(11);
-                out.put_u64(*number);
-            }
-            Response::Keys { keys, next } => {
-                out.put_u8(12);
-                put_all(out, keys, |out, (token, key)| {
-                    out.put_u64(*token);
-                    put_bytes(out, key);
-                });
-                put_option(out, next.as_ref(), |out, token| out.put_u64(*token));
-            }
-            Response::Tally(tally) => {
-                out.put_u8(13);
-                out.put_u64(tally.keys);
-                out.put_u64(tally.expiring);
-                out.put_u64(tally.tombstones);
-                out.put_u64(tally.next_deadline);
-                out.put_u64(tally.siblings);
-            }
-            Response::NonVoting => out.put_u8(14),
-            Response::Deposed(term) => {
-                out.put_u8(15);
-                put_term(out, term);
-            }
-            Response::Users { records, digest } => {
-                out.put_u8(26);
-                put_all(out, records, |out, record| out.put_slice(&record.encode()));
-                out.put_u128(*digest);
-            }
-            Response::Conflict => out.put_u8(16),
-            Response::Terms(terms) => {
-                out.put_u8(17);
-                put_terms(out, terms);
-            }
-            Response::Heard(ago) => {
-                out.put_u8(18);
-                put_option(out, ago.as_ref(), |out, ago| out.put_u64(*ago));
-            }
-            Response::Long { shape, number } => {
-                out.put_u8(19);
-                out.put_u8(*shape as u8);
-                out.put_u64(*number);
-            }
-            Response::Named(replies) => {
-                out.put_u8(22);
-                put_all(out, replies, |out, (name, shape, number)| {
-                    name.put(out);
-                    out.put_u8(*shape as u8);
-                    out.put_u64(*number);
-                });
-            }
-            Response::Part { left, items } => {
-                out.put_u8(20);
-                out.put_u64(*left);
-                put_bytes(out, items);
-            }
-        }
-    }
-
-    /// Reads what [`Response::put`] wrote.
-    pub fn read(body: Bytes) -> Decoded<Response> {
-        let mut reader = Reader::new(body);
-        let reader = &mut reader;
-        let response = match reader.u8()? {
-            1 => Response::Pong {
-                digest: Digest::read(reader)?,
-                health: Health::read(reader)?,
-                now_ms: reader.u64()?,
-                outlook: read_outlook(reader)?,
-            },
-            2 => Response::Members(Membership::read(reader)?),
-            3 => {
-                let wrote = read_option(reader, |reader| {
-                    Ok((read_region(reader)?, Dot::read(reader)?))
-                })?;
-                Response::Reply {
-                    reply: Reply::read(reader)?,
-                    wrote,
-                }
-            }
-            4 => Response::Done,
-            26 => Response::Users {
-                records: read_all(reader, UserRecord::read)?,
-                digest: reader.u128()?,
-            },
-            5 => Response::Refused(reader.text()?),
-            6 => {
-                let change = RowChange::read(reader)?;
-                let unseen = read_dots(reader)?;
-                let digest = reader.u128()?;
-                Response::Row(RowAnswer {
-                    change,
-                    unseen,
-                    digest,
-                })
-            }
-            7 => Response::Roots {
-                votes: reader.u8()? != 0,
-                regions: read_all(reader, |reader| {
-                    Ok((read_region(reader)?, reader.u128()?, reader.u64()?))
-                })?,
-            },
-            8 => Response::Snapshot(read_snapshot(reader)?),
-            9 => Response::Leaves(read_all(reader, Reader::u128)?),
-            10 => Response::LeafRows(Difference {
-                rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
-                lacking: read_all(reader, Reader::u128)?,
-                next: read_option(reader, |reader| Ok((reader.u16()?, reader.bytes()?)))?,
-                incarnation: reader.u64()?,
-            }),
-            24 => Response::Held(read_held(reader)?),
-            25 => Response::Backup(read_option(reader, |reader| {
-                Ok((reader.bytes()?, read_place(reader)?))
-            })?),
-            11 => Response::Number(reader.u64()?),
-            12 => Response::Keys {
-                keys: read_all(reader, |reader| Ok((reader.u64()?, reader.bytes()?)))?,
-                next: read_option(reader, Reader::u64)?,
-            },
-            13 => Response::Tally(Tally {
-                keys: reader.u64()?,
-                expiring: reader.u64()?,
-                tombstones: reader.u64()?,
-                next_deadline: reader.u64()?,
-                siblings: reader.u64()?,
-            }),
-            14 => Response::NonVoting,
-            15 => Response::Deposed(read_term(reader)?),
-            16 => Response::Conflict,
-            17 => Response::Terms(read_all(reader, read_claim)?),
-            18 => Response::Heard(read_option(reader, Reader::u64)?),
-            19 => Response::Long {
-                shape: read_shape(reader)?,
-                number: reader.u64()?,
-            },
-            20 => Response::Part {
-                left: reader.u64()?,
-                items: reader.bytes()?,
-            },
-            21 => Response::Compared(read_found(reader)?),
-            23 => {
-                let mut found = read_found(reader)?;
-                let reached = found
-                    .reached
-                    .as_mut()
-                    .ok_or(DecodeError::Invalid("end of a page"))?;
-                reached.key_range = Some(reader.u32()?);
-                Response::Compared(found)
-            }
-            22 => Response::Named(read_all(reader, |reader| {
-                Ok((Reply::read(reader)?, read_shape(reader)?, reader.u64()?))
-            })?),
-            _ => return Err(DecodeError::Unknown("response")),
-        };
-        if reader.remaining() == 0 {
-            Ok(response)
-        } else {
-            Err(DecodeError::Trailing)
-        }
-    }
+/// Appends a [`Request::Execute`], each argument as `put_argument` does.
+pub(super) fn put_execute(
+    request: &Request,
+    features: u64,
+    out: &mut BytesMut,
+    put_argument: impl FnMut(&mut BytesMut, &Bytes),
+) {
+    let Request::Execute {
+        hops,
+        db,
+        quorum,
+        args,
+        idempotency_id,
+        until_ms,
+    } = request
+    else {
+        return;
+    };
+    let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
+    out.put_u8(if until_ms.is_some() { 43 } else { 3 });
+    until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
+    out.put_u8(*hops);
+    out.put_u8(db.0);
+    put_quorum(*quorum, out);
+    put_all(out, args, put_argument);
+    put_idempotency_id(*idempotency_id, features, out);
 }
 
 fn put_place(out: &mut BytesMut, place: &FramePosition) {

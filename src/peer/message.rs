@@ -1,6 +1,7 @@
 //! Requests and responses.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -11,6 +12,7 @@ use super::scripts::FailoverUpdate;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::cell::RowAnswer;
+use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, Outlook};
 use crate::commands::acl::UserRecord;
@@ -205,8 +207,21 @@ pub enum Request {
     Leave(u64),
     /// The next elements of the long reply of this number.
     Part(u64),
-    /// No more of it.
+    /// No more of it, or of the loan of this number.
     Enough(u64),
+    /// A large request: fetch it from me.
+    Lent {
+        /// Its encoding.
+        loan: Loan,
+        /// The region that it is about.
+        region: Region,
+        /// It carries a delta, and no command.
+        is_delta: bool,
+    },
+    /// These bytes of the loan of this number.
+    Read(u64, Range<usize>),
+    /// I am busy with something large in these regions, and getting on.
+    Progress(Vec<Region>),
     /// Do a step of an export of mine.
     Feed {
         /// Which export.
@@ -262,6 +277,10 @@ pub enum Response {
         /// One after the other, encoded.
         items: Bytes,
     },
+    /// A large answer: fetch its encoding from me.
+    Lent(Loan),
+    /// Bytes of a loan.
+    Bytes(Bytes),
     /// Done, and stored.
     Done,
     /// Done, and stored, by a node that counts in no quorum for now; or not answered for that reason.

@@ -67,6 +67,7 @@ pub(super) fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
         ReplyShape::Map,
         ReplyShape::Pairs,
         ReplyShape::Named,
+        ReplyShape::Bulk,
     ];
     shapes
         .into_iter()

@@ -5,6 +5,7 @@
 //!
 //! A dot is searched in its own row only, never in the whole change, which may have a million rows.
 
+mod storing;
 mod summaries;
 
 use std::collections::BTreeSet;
@@ -13,14 +14,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use self::storing::put;
 use super::cache::ranks::Moved;
-use super::clock_notes::note;
 use super::hints::NewHint;
+use super::long_work::ROW_BYTES;
+use super::pages::{PageChanges, may_be_paged};
 use super::region::{RegionState, difference, leaf_of, record_key};
 use super::{Applied, Intake, Replica};
 use crate::base::id::Region;
 use crate::base::kind::{Kind, RowRole, Tag};
-use crate::base::scratch::carve;
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
 use crate::model::draft::Changed;
@@ -67,7 +69,7 @@ impl Replica {
             .iter()
             .any(|changed| changed.superseded.iter().any(passed))
             .then_some(first);
-        for changed in changed {
+        for mut changed in changed {
             // A client's context may name dots that have not arrived here.
             for dot in changed
                 .superseded
@@ -79,6 +81,7 @@ impl Replica {
                 }
             }
             if let Some(conditional) = fan_out {
+                self.make_ready_to_send(state, &mut changed)?;
                 delta.rows.push((changed.row.clone(), changed.change()));
                 delta.kept.extend(changed.kept().filter(|_| conditional));
             }
@@ -87,6 +90,35 @@ impl Replica {
         let ticket = self.pass(state, region, row_update, gained, None)?;
         state.counter = counter;
         Ok((delta, ticket))
+    }
+
+    /// Gives the large texts that a draft made the form in which its delta carries them.
+    fn make_ready_to_send(&self, state: &RegionState, changed: &mut Changed) -> Result<(), Fault> {
+        if !self.pages.concerns(&changed.after) || !may_be_paged(&changed.row) {
+            return Ok(());
+        }
+        let texts = Arc::make_mut(&mut changed.after).dots_and_texts_mut();
+        for (_, text) in texts.filter(|(dot, _)| changed.made.contains(dot)) {
+            text.replace_pieces(&mut |piece| {
+                state.effort.spend(piece.len() / ROW_BYTES, &self.long_work);
+                self.pages.to_send(piece)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a delta, before anything of it is noted, if it has a patch that is needed here and has nothing to go over.
+    fn check_bases(&self, state: &RegionState, delta: &Delta) -> Result<(), Fault> {
+        for (row, dot, text) in delta.large_texts() {
+            if let Some(base) = text.patch().and_then(|patch| patch.base)
+                && !state.clock.contains(dot)
+                && !self.hides(state, row)?.is_some_and(|it| it.contains(dot))
+                && !self.rows(state).head(row)?.holds(base)
+            {
+                return Err(Fault::NoBase(row.clone()));
+            }
+        }
+        Ok(())
     }
 
     /// Applies a peer's delta to a region whose lock is held; with it goes a hint. Conflicts are looked for at the moment
@@ -100,6 +132,8 @@ impl Replica {
     ) -> Result<Applied, Fault> {
         let mut missed_updates = Vec::new();
         let mut conflict = false;
+        state.effort.spend(delta.rows.len(), &self.long_work);
+        self.check_bases(state, delta)?;
         if let Some(clear) = &delta.clear {
             self.receive_clear(state, delta.region, clear)?;
         }
@@ -362,11 +396,19 @@ impl Replica {
                 .syncs_in_flight
                 .note_gone(&gone_with(&row_update, &gained));
         }
-        let (heads, others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
+        let (mut heads, mut others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
             (row_update, Others::new(), Moved::new())
         } else {
             self.with_summaries(state, row_update)?
         };
+        let mut pages = PageChanges::default();
+        for head in &mut heads {
+            let shown = state.clear.is_none().then_some(&*head.before);
+            self.page(state, &mut pages, (&head.row, shown), &mut head.after)?;
+        }
+        for (row, cell) in &mut others {
+            self.page(state, &mut pages, (row, None), cell)?;
+        }
         let marks = heads.iter().map(|head| {
             (
                 self.row_cache.hash(&head.row),
@@ -389,19 +431,13 @@ impl Replica {
                 state.note_ended(row, after);
             }
         }
-        let put = |key: Bytes, cell: &Cell| Change {
-            space: Space::Data,
-            key,
-            value: (!cell.is_blank()).then(|| encode(cell)),
-        };
-        let mut heads = heads;
+        let count = heads.len() + others.len();
         let of_heads = heads
             .iter_mut()
             .map(|row_update| put(std::mem::take(&mut row_update.row), &row_update.after));
         let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
-        let ticket = self
-            .hints
-            .submit(of_heads.chain(of_others), &note(region, &gained), hint)?;
+        let rows = (of_heads.chain(of_others), count);
+        let ticket = self.submit((state, region), rows, pages, &gained, hint)?;
         state.last = ticket;
         for (head, (hash, difference)) in heads.into_iter().zip(marks) {
             state
@@ -436,16 +472,12 @@ impl Replica {
         state: &mut RegionState,
         rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
     ) -> Result<(), Fault> {
-        for (row, cell) in rows {
-            let value = (!cell.is_blank()).then(|| encode(&cell));
-            let ticket = self.intake.submit(
-                [Change {
-                    space: Space::Data,
-                    key: row.clone(),
-                    value,
-                }],
-                &[],
-            )?;
+        for (row, mut cell) in rows {
+            let mut pages = PageChanges::default();
+            self.page(state, &mut pages, (&row, None), &mut cell)?;
+            let changes = pages.changes().chain([put(row.clone(), &cell)]);
+            let ticket = self.intake.submit(changes, &[])?;
+            self.pages.submitted(pages, ticket);
             state.note_row(row.clone(), &cell, ticket, self.committer.committed());
             self.row_cache.put(&row, cell, ticket);
         }
@@ -589,13 +621,4 @@ fn changed_by(
         gained.push(version.dot);
     }
     after
-}
-
-fn encode(cell: &Cell) -> Bytes {
-    let expect = cell
-        .versions()
-        .iter()
-        .map(|version| version.payload.data_len() + 64)
-        .sum();
-    carve(expect, |out| cell.put_stored(out))
 }

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use parking_lot::MutexGuard;
 
 use super::region::{RegionState, span};
+use super::region_table::Locked;
 use super::shown::Hiding;
 use super::{LeafRows, Replica, Snapshot, Tap};
 use crate::base::id::Region;
@@ -22,7 +22,7 @@ use crate::storage::Space;
 pub struct Copied {
     /// What was known; its Merkle tree is left out.
     pub known: Snapshot,
-    /// Its rows, ascending, read when they are asked for.
+    /// Its rows, ascending, read when they are asked for. Texts are whole, or open if they are as large as a blob.
     pub rows: CopiedRows,
 }
 
@@ -92,11 +92,11 @@ impl Replica {
         };
         Ok(Some(Copied {
             known,
-            rows: self.copy_rows(region, &state),
+            rows: self.copy_rows(region, &state, self.pages.sizes().blob)?,
         }))
     }
 
-    /// Two equal copies of a region's rows. From then on `tap` has the changes that they lack, and no others.
+    /// Two equal copies of a region's rows, with all texts whole. From then on `tap` has the changes that they lack, and no others.
     pub fn copy_region_twice(
         &self,
         region: Region,
@@ -110,13 +110,13 @@ impl Replica {
             let _ = tap.take(region);
         }
         Ok(Some([
-            self.copy_rows(region, &state),
-            self.copy_rows(region, &state),
+            self.copy_rows(region, &state, usize::MAX)?,
+            self.copy_rows(region, &state, usize::MAX)?,
         ]))
     }
 
     /// Locks a region, with all of it in the store; none if nothing is known of it.
-    fn lock_stored(&self, region: Region) -> Result<Option<MutexGuard<'_, RegionState>>, Fault> {
+    pub(super) fn lock_stored(&self, region: Region) -> Result<Option<Locked<'_>>, Fault> {
         // Nearly all that is on its way is stored before the region's lock is taken, the rest under it.
         self.committer.commit_pending();
         self.intake.check_sound()?;
@@ -133,7 +133,13 @@ impl Replica {
         Ok(Some(state))
     }
 
-    fn copy_rows(&self, region: Region, state: &RegionState) -> CopiedRows {
+    fn copy_rows(
+        &self,
+        region: Region,
+        state: &RegionState,
+        open_from: usize,
+    ) -> Result<CopiedRows, Fault> {
+        let pages = state.has_pages.then(|| self.pages.freeze()).transpose()?;
         let (first, width) = span(self.partitions, region.partition);
         let from = RowKey::bound(region.db, first);
         let to = RowKey::bound(region.db, first + width);
@@ -144,11 +150,14 @@ impl Replica {
             let shown = read
                 .map_err(|error| Fault::Store(error.to_string()))
                 .and_then(|(row, raw)| {
-                    let cell = hiding.shown(&row, &raw, clear.as_ref())?;
+                    let mut cell = hiding.shown(&row, &raw, clear.as_ref())?;
+                    if let Some((pages, cell)) = pages.as_ref().zip(cell.as_mut()) {
+                        pages.resolve(cell, open_from)?;
+                    }
                     Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
                 });
             shown.transpose()
         });
-        Box::new(rows)
+        Ok(Box::new(rows))
     }
 }

@@ -6,8 +6,8 @@
 //!
 //! A hint is stored in one submission with the rows that it changes here, and numbers are given in
 //! the order of submissions: a reader that has read up to a number has read all before it. How many
-//! there are is known without reading. Over the limit no hint is written; the rows are, and giving
-//! back whole regions delivers them.
+//! there are is known without reading. Over the limit no hint is written, nor of a large delta; the
+//! rows are, and giving back whole regions delivers them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
@@ -25,6 +25,9 @@ use crate::model::delta::read_region;
 use crate::model::{Delta, Fault};
 use crate::ring::partition::Partitions;
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
+
+/// The weight of the largest delta that becomes a hint.
+const LARGEST: usize = 1 << 20;
 
 /// What is kept for one owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -83,16 +86,22 @@ struct Entry {
 }
 
 impl NewHint {
-    pub(super) fn new(owner: NodeId, delta: &Delta, now: u64) -> NewHint {
+    /// None for a delta that is too large to be one row.
+    pub(super) fn new(owner: NodeId, delta: &Delta, now: u64) -> Option<NewHint> {
+        let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
+        if pieces.any(|piece| piece.large().is_some()) || delta.weight() > LARGEST {
+            metrics::HINTS_SKIPPED.increment();
+            return None;
+        }
         let mut value = BytesMut::new();
         value.put_u64(now);
         delta.put(&mut value);
-        NewHint {
+        Some(NewHint {
             owner,
             partition: delta.region.partition,
             ms: now,
             value: value.freeze(),
-        }
+        })
     }
 }
 
@@ -132,7 +141,7 @@ impl Hints {
     /// Keeps a hint for `owner` of a delta that this node made itself. May be called while the delta is told.
     pub fn keep_own(&self, owner: NodeId, delta: &Delta, now: u64) -> Result<Ticket, Fault> {
         self.intake.check_takes(Intake::Removals)?;
-        self.submit([], &[], Some(NewHint::new(owner, delta, now)))
+        self.submit([], &[], NewHint::new(owner, delta, now))
     }
 
     /// Hints for `owner` in their order, after that of number `after`, until about `limit_bytes` of them are gathered: one

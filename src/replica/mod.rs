@@ -23,14 +23,17 @@ mod doubt;
 mod hints;
 mod identity;
 mod intake;
+mod long_work;
 mod new_siblings;
 mod open;
 mod outcome;
+mod pages;
 mod policy_switch;
 mod reclaim;
 mod region;
 mod region_table;
 mod seen;
+mod sendable;
 mod shown;
 mod stamps;
 mod sync;
@@ -56,12 +59,17 @@ use self::hints::NewHint;
 pub use self::hints::{Hint, HintStats, Hints};
 pub use self::identity::{Identity, LAST_KEY};
 pub use self::intake::{Intake, IntakeGate};
+pub use self::long_work::LongWork;
 pub use self::new_siblings::NewSiblings;
 pub use self::open::{Options, ReplicaOpenError};
+#[cfg(feature = "sim")]
+pub use self::pages::load_stored;
+pub use self::pages::{NewBlob, Pages, Prepared};
 use self::policy_switch::PolicySwitch;
 pub use self::reclaim::expiry_index::ExpirySum;
 pub use self::reclaim::forget::Pinned;
 use self::reclaim::forget::Pins;
+use self::reclaim::room::Overgrown;
 pub use self::reclaim::sweep::{Expired, ScannedKey};
 use self::region::RegionState;
 pub use self::region::Tally;
@@ -93,7 +101,9 @@ pub struct Replica {
     hash_seed: u64,
 
     regions: RegionTable,
+    long_work: Arc<LongWork>,
     row_cache: RowCache,
+    pages: Arc<Pages>,
     identity: Arc<Identity>,
     intake: Arc<IntakeGate>,
     policy: PolicySwitch,
@@ -103,6 +113,7 @@ pub struct Replica {
     pins: Pins,
     taps: Taps,
     missed: MissedRows,
+    overgrown: Overgrown,
     new_siblings: NewSiblings,
 }
 
@@ -167,6 +178,21 @@ impl Replica {
     /// The hints kept for unreachable owners.
     pub fn hints(&self) -> &Hints {
         &self.hints
+    }
+
+    /// Where large values are kept.
+    pub fn pages(&self) -> &Arc<Pages> {
+        &self.pages
+    }
+
+    /// The regions that work holds for long.
+    pub fn long_work(&self) -> &LongWork {
+        &self.long_work
+    }
+
+    /// Whether taking a region's lock would take more than a moment. May wait for that moment.
+    pub fn is_held(&self, region: Region) -> bool {
+        self.knows(region) && self.regions.is_held(region)
     }
 
     /// The taps that note changed keys for followers.
@@ -248,7 +274,8 @@ impl Replica {
 
     /// The rows of a region whose lock the caller holds.
     fn rows<'a>(&'a self, state: &'a RegionState) -> RegionRows<'a> {
-        self.row_cache.of_region(&*self.store, state)
+        self.row_cache
+            .of_region((&*self.store, &self.pages), state, &self.long_work)
     }
 
     /// Reads rows of a region.
@@ -372,12 +399,7 @@ impl Replica {
         now: u64,
         conditional: bool,
     ) -> Result<Applied, Fault> {
-        self.apply_and(
-            delta,
-            now,
-            conditional,
-            Some(NewHint::new(owner, delta, now)),
-        )
+        self.apply_and(delta, now, conditional, NewHint::new(owner, delta, now))
     }
 
     fn apply_and(
@@ -408,13 +430,13 @@ impl Replica {
             .refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
         let cell = self.rows(&state).head(row)?;
         let hides = self.hides(&state, row)?;
-        Ok(cell.answer(
-            Known {
-                clock: &state.clock,
-                clear: hides.as_ref(),
-            },
-            theirs,
-        ))
+        let known = Known {
+            clock: &state.clock,
+            clear: hides.as_ref(),
+        };
+        let mut answer = cell.answer(known, theirs);
+        self.make_sendable(&state, &mut answer.change.new)?;
+        Ok(answer)
     }
 
     /// What to send back to a peer that answered about a row, once its answer has been applied.
@@ -427,13 +449,13 @@ impl Replica {
         let state = self.regions.lock_soon(region)?;
         let cell = self.rows(&state).head(row)?;
         let hides = self.hides(&state, row)?;
-        Ok(cell.reply(
-            Known {
-                clock: &state.clock,
-                clear: hides.as_ref(),
-            },
-            answer,
-        ))
+        let known = Known {
+            clock: &state.clock,
+            clear: hides.as_ref(),
+        };
+        let mut change = cell.reply(known, answer);
+        self.make_sendable(&state, &mut change.new)?;
+        Ok(change)
     }
 
     /// What clears hide of a row: that of its region, and for a row of a collection that of its key.

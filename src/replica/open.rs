@@ -6,11 +6,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::cache::row_cache::{RowCache, decode};
 use super::hints::Hints;
 use super::identity::{Circumstances, Identity};
 use super::intake::IntakeGate;
+use super::long_work::LongWork;
+use super::pages::{Pages, may_be_paged};
 use super::policy_switch::PolicySwitch;
 use super::region::RegionState;
 use super::region_table::RegionTable;
@@ -20,7 +23,7 @@ use super::{Intake, Replica, clock_notes};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Clock, Stamp};
-use crate::model::{Fault, RowKey, RowSource};
+use crate::model::{Fault, RowKey, RowSource, TextSizes};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
 
@@ -48,6 +51,8 @@ pub struct Options {
     pub max_skew_ms: u64,
     /// When what is committed is synced.
     pub sync: SyncPolicy,
+    /// The sizes at which values change their form.
+    pub text_sizes: TextSizes,
 }
 
 /// Why a replica could not be opened.
@@ -85,11 +90,27 @@ impl Replica {
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));
+        let long_work = Arc::<LongWork>::default();
+        let life = options.fresh_actor.0.to_be_bytes();
+        let first_id = xxh3_64_with_seed(&life, committer.current_batch());
+        let pages = Pages::new(
+            store.clone(),
+            committer.clone(),
+            options.text_sizes,
+            first_id,
+        );
         let replica = Replica {
             partitions: options.partitions,
             sealer: options.sealer,
             hash_seed: options.hash_seed,
-            regions: RegionTable::new(options.databases, options.partitions, identity.clone()),
+            regions: RegionTable::new(
+                options.databases,
+                options.partitions,
+                identity.clone(),
+                long_work.clone(),
+            ),
+            long_work,
+            pages: Arc::new(pages),
             row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
             policy: PolicySwitch::new(identity.clone(), committer.clone()),
             stamps: Stamps::new(options.max_skew_ms),
@@ -98,6 +119,7 @@ impl Replica {
             pins: Default::default(),
             taps: Default::default(),
             missed: Default::default(),
+            overgrown: Default::default(),
             new_siblings: Default::default(),
             identity,
             intake,
@@ -106,6 +128,7 @@ impl Replica {
         };
         replica.load_clocks()?;
         replica.scan_rows()?;
+        replica.pages.find_garbage()?;
         Ok(replica)
     }
 
@@ -217,6 +240,13 @@ impl Replica {
         let cell = Arc::new(decode(raw)?);
         self.row_cache.warm(&row, &cell);
         let mut state = self.regions.lock(region);
+        if cell.has_large() {
+            state.has_pages = true;
+            self.pages.take_in(&cell);
+        }
+        if raw.len() >= self.pages.sizes().message && may_be_paged(&row) {
+            self.overgrown.note(region, row.clone());
+        }
         if !RowKey::is_head(&row) {
             return Ok(cell
                 .versions()

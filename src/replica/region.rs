@@ -16,6 +16,7 @@ use super::cache::pending::PendingRows;
 use super::cache::queue_ends::QueueEndCache;
 use super::cache::ranks::Ranks;
 use super::identity::ActorLife;
+use super::long_work::Effort;
 use super::reclaim::expiry_index::{ExpiryIndex, end_of};
 use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
@@ -79,6 +80,10 @@ pub struct RegionState {
     pub ended: BTreeSet<Bytes>,
     /// The pulls of this region that are under way.
     pub syncs_in_flight: SyncsInFlight,
+    /// Whether a row may have a paged text. Only then must a write look for pages to free.
+    pub has_pages: bool,
+    /// What the holder of the lock has done so far.
+    pub(super) effort: Effort,
 }
 
 /// The tally of a region; never merged.

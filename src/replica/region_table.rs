@@ -1,11 +1,14 @@
 //! The table of a replica's regions, and the ways to lock one.
 
+use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::task::block_in_place;
 
 use super::identity::Identity;
+use super::long_work::LongWork;
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
 use crate::model::Fault;
@@ -21,17 +24,47 @@ pub(super) struct RegionTable {
     partitions: Partitions,
     identity: Arc<Identity>,
     busy: OnceLock<Busy>,
+    long_work: Arc<LongWork>,
+}
+
+/// The state of a region, locked.
+pub(super) struct Locked<'a>(MutexGuard<'a, RegionState>);
+
+impl Deref for Locked<'_> {
+    type Target = RegionState;
+
+    fn deref(&self) -> &RegionState {
+        &self.0
+    }
+}
+
+impl DerefMut for Locked<'_> {
+    fn deref_mut(&mut self) -> &mut RegionState {
+        &mut self.0
+    }
+}
+
+impl Drop for Locked<'_> {
+    fn drop(&mut self) {
+        self.0.effort.end();
+    }
 }
 
 impl RegionTable {
     /// An empty table for the clients' `databases` and the cluster's own.
-    pub fn new(databases: u16, partitions: Partitions, identity: Arc<Identity>) -> RegionTable {
+    pub fn new(
+        databases: u16,
+        partitions: Partitions,
+        identity: Arc<Identity>,
+        long_work: Arc<LongWork>,
+    ) -> RegionTable {
         let places = (usize::from(databases) + 1) * usize::from(partitions.count());
         RegionTable {
             states: (0..places).map(|_| OnceLock::new()).collect(),
             partitions,
             identity,
             busy: OnceLock::new(),
+            long_work,
         }
     }
 
@@ -74,13 +107,15 @@ impl RegionTable {
     }
 
     /// The region's state, locked; made if it is new.
-    pub fn lock(&self, region: Region) -> MutexGuard<'_, RegionState> {
+    pub fn lock(&self, region: Region) -> Locked<'_> {
         let state = self.state(region);
-        self.following(state.try_lock().unwrap_or_else(|| patiently(state)))
+        let locked = state.try_lock().or_else(|| self.lock_briefly(region));
+        let locked = locked.unwrap_or_else(|| block_in_place(|| state.lock()));
+        self.following(region, locked)
     }
 
     /// Locks a region if it exists.
-    pub fn existing(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+    pub fn existing(&self, region: Region) -> Option<Locked<'_>> {
         self.states
             .get(self.place(region))?
             .get()
@@ -89,27 +124,44 @@ impl RegionTable {
 
     /// Like [`RegionTable::lock`], for requests of clients and peers: fails with [`Fault::Busy`]
     /// once a script has held the region for too long.
-    pub fn lock_soon(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
+    pub fn lock_soon(&self, region: Region) -> Result<Locked<'_>, Fault> {
         let state = self.state(region);
         let busy = || self.busy.get().and_then(|busy| busy(region));
-        let locked = state
-            .try_lock()
-            .map_or_else(|| patiently_unless(state, busy).map_err(Fault::Busy), Ok)?;
-        Ok(self.following(locked))
+        let wait = || loop {
+            match (state.try_lock_for(USUAL), busy()) {
+                (Some(locked), _) => return Ok(locked),
+                (None, Some(told)) => return Err(Fault::Busy(told)),
+                (None, None) => {}
+            }
+        };
+        let locked = state.try_lock().or_else(|| self.lock_briefly(region));
+        let locked = locked.map_or_else(|| block_in_place(wait), Ok)?;
+        Ok(self.following(region, locked))
     }
 
     /// Like [`RegionTable::lock_soon`], but creates no region.
-    pub fn existing_soon(
-        &self,
-        region: Region,
-    ) -> Result<Option<MutexGuard<'_, RegionState>>, Fault> {
+    pub fn existing_soon(&self, region: Region) -> Result<Option<Locked<'_>>, Fault> {
         let state = self.states.get(self.place(region)).and_then(OnceLock::get);
         state.map(|_| self.lock_soon(region)).transpose()
     }
 
     /// Locks a region if it exists and is free. For prefetching only: its actor may be out of date.
-    pub fn peek(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
-        self.states.get(self.place(region))?.get()?.try_lock()
+    pub fn peek(&self, region: Region) -> Option<Locked<'_>> {
+        let state = self.states.get(self.place(region))?.get()?;
+        state.try_lock().map(Locked)
+    }
+
+    /// Whether a region's lock is held by work that does not end in a moment.
+    pub fn is_held(&self, region: Region) -> bool {
+        let state = self.states.get(self.place(region)).and_then(OnceLock::get);
+        state.is_some_and(|state| state.is_locked() && self.lock_briefly(region).is_none())
+    }
+
+    /// Waits for a lock for as long as it is normally held, and not at all for long work.
+    fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+        (0..STEPS)
+            .take_while(|_| !self.long_work.holds(region))
+            .find_map(|_| self.state(region).try_lock_for(USUAL / STEPS))
     }
 
     /// Where a region is kept; the cluster's own database comes last, however many there are.
@@ -128,35 +180,15 @@ impl RegionTable {
     }
 
     /// A new actor counts in a region from when it is next used.
-    fn following<'a>(&self, mut state: MutexGuard<'a, RegionState>) -> MutexGuard<'a, RegionState> {
+    fn following<'a>(&self, region: Region, mut state: MutexGuard<'a, RegionState>) -> Locked<'a> {
         state.follow(&self.identity.life());
-        state
+        state.effort.begin(region);
+        Locked(state)
     }
 }
 
 /// The longest that a region's lock is normally held; a script may hold it longer. After this wait,
 /// a thread hands its other tasks back to the runtime.
 const USUAL: Duration = Duration::from_millis(20);
-
-fn patiently(state: &Mutex<RegionState>) -> MutexGuard<'_, RegionState> {
-    state
-        .try_lock_for(USUAL)
-        .unwrap_or_else(|| tokio::task::block_in_place(|| state.lock()))
-}
-
-/// Waits for the lock like [`patiently`], but gives up once `busy` returns an error text.
-fn patiently_unless(
-    state: &Mutex<RegionState>,
-    busy: impl Fn() -> Option<String>,
-) -> Result<MutexGuard<'_, RegionState>, String> {
-    let wait = || loop {
-        match (state.try_lock_for(USUAL), busy()) {
-            (Some(locked), _) => return Ok(locked),
-            (None, Some(told)) => return Err(told),
-            (None, None) => {}
-        }
-    };
-    state
-        .try_lock_for(USUAL)
-        .map_or_else(|| tokio::task::block_in_place(wait), Ok)
-}
+/// How often in that time it looks whether the holder's work has turned out to be long.
+const STEPS: u32 = 10;

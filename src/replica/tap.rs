@@ -208,7 +208,9 @@ impl DirtyRegion {
         let Dirty::Rows { kind, former, .. } = dirty else {
             return Ok(());
         };
-        if *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
+        // The pages of what a row was are gone by the time that it is compared.
+        let was_large = *tag != Tag::HEAD && before.has_large();
+        if was_large || *tag == Tag::HEAD && fresh_clears(before, after).next().is_some() {
             *dirty = Dirty::Whole;
         } else if tag.kind() == Some(*kind) && !former.contains_key(row) {
             let data: usize = before

@@ -17,7 +17,7 @@ use crate::model::{RowKey, Ttl, Visible, WriteOutcome};
 use crate::storage::tree::LEAVES;
 use crate::storage::{Change, Durability, MemoryStore, Space};
 
-const REGION: Region = Region {
+pub(super) const REGION: Region = Region {
     db: Db(0),
     partition: Partition(0),
 };
@@ -33,7 +33,7 @@ fn sealer() -> Sealer {
     }
 }
 
-fn options(fresh: u64) -> Options {
+pub(super) fn options(fresh: u64) -> Options {
     Options {
         databases: 1,
         partitions: Partitions::new(1).unwrap(),
@@ -43,6 +43,7 @@ fn options(fresh: u64) -> Options {
         fresh_actor: ActorId(fresh),
         returning: false,
         max_skew_ms: 500,
+        text_sizes: Default::default(),
         sync: SyncPolicy::EverySec,
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 
 use super::Finished;
+use crate::base::budget::COUNTED_FROM;
 use crate::cluster::ClusterView;
 use crate::cluster::view::OwnershipEpoch;
 use crate::metrics;
@@ -63,12 +64,12 @@ impl Load {
         view: &ClusterView,
         args: &[Bytes],
     ) -> Result<Entered, Finished> {
-        let mut entered = self
-            .enter(args.iter().map(Bytes::len).sum())
-            .ok_or_else(|| {
-                metrics::OVERLOADS.increment();
-                Finished::not_done("this node is overloaded")
-            })?;
+        // What is larger counts against the memory in flight, and must not leave small commands without room here.
+        let bytes: usize = args.iter().map(Bytes::len).sum();
+        let mut entered = self.enter(bytes.min(COUNTED_FROM)).ok_or_else(|| {
+            metrics::OVERLOADS.increment();
+            Finished::not_done("this node is overloaded")
+        })?;
         entered.epoch = Some(view.epoch.clone());
         Ok(entered)
     }

@@ -14,6 +14,7 @@ use futures_util::future::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::transfer::Transfers;
 use super::{CoordinatorCore, Finished};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
@@ -30,14 +31,16 @@ const ASKED_WITHIN: Duration = PART_TAKEN_WITHIN.saturating_mul(2);
 /// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
 pub struct LongReplies {
     core: Arc<CoordinatorCore>,
+    transfers: Arc<Transfers>,
     /// By number, with the time of the last request for a part.
     kept: Mutex<BTreeMap<u64, (Long, Instant)>>,
 }
 
 impl LongReplies {
-    pub(super) fn new(core: &Arc<CoordinatorCore>) -> LongReplies {
+    pub(super) fn new(core: &Arc<CoordinatorCore>, transfers: &Arc<Transfers>) -> LongReplies {
         LongReplies {
             core: core.clone(),
+            transfers: transfers.clone(),
             kept: Mutex::default(),
         }
     }
@@ -47,6 +50,11 @@ impl LongReplies {
         // A node that was removed may forward commands, but is refused when it asks for parts.
         let has_long = reply.has_long() && self.core.view.load().nodes.contains_key(&asker);
         match reply {
+            Reply::Long(long) if long.shape() == ReplyShape::Bulk && !self.transfers.can(asker) => {
+                self.core.env.step_aside();
+                let reply = long.whole();
+                Response::Reply { reply, wrote }
+            }
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
                 number: self.keep(long),
@@ -64,7 +72,9 @@ impl LongReplies {
                 });
                 Response::Named(kept.collect())
             }
-            reply => Response::Reply { reply, wrote },
+            reply => self
+                .transfers
+                .to_answer(asker, None, Response::Reply { reply, wrote }),
         }
     }
 
@@ -77,7 +87,7 @@ impl LongReplies {
     }
 
     /// The next elements of a reply that was kept.
-    pub async fn next_part(&self, number: u64) -> Response {
+    pub async fn next_part(&self, asker: NodeId, number: u64) -> Response {
         let asked = self.kept.lock().get_mut(&number).map(|(long, asked)| {
             *asked = Instant::now();
             long.clone()
@@ -97,10 +107,11 @@ impl LongReplies {
         )
         .await
         {
-            Ok((items, _)) => Response::Part {
-                left,
-                items: items.freeze(),
-            },
+            Ok((items, _)) => {
+                let items = items.freeze();
+                self.transfers
+                    .to_answer(asker, None, Response::Part { left, items })
+            }
             Err(Broken(why)) => Response::Refused(why),
         }
     }
@@ -140,6 +151,7 @@ impl LongReplies {
     pub(super) async fn long_at(&self, node: NodeId, shape: ReplyShape, number: u64) -> Finished {
         let source = Arc::new(Source {
             env: self.core.env.clone(),
+            transfers: self.transfers.clone(),
             node,
             number,
         });
@@ -160,7 +172,7 @@ impl LongReplies {
 
 impl Finished {
     /// Fetches the elements that another node keeps, so that the reply can be read here or nested
-    /// in another.
+    /// in another. A large string becomes one bulk.
     pub async fn gathered(mut self) -> Finished {
         let inner = match &mut self.reply {
             Reply::Named(pairs) => pairs.iter_mut().map(|(_, value)| value).collect(),
@@ -168,7 +180,7 @@ impl Finished {
         };
         for reply in inner {
             if let Reply::Long(long) = reply
-                && long.is_elsewhere()
+                && (long.is_elsewhere() || long.shape() == ReplyShape::Bulk)
             {
                 *reply = long.gathered().await;
             }
@@ -180,6 +192,7 @@ impl Finished {
 /// Where the elements of a reply come from.
 struct Source {
     env: Arc<dyn Env>,
+    transfers: Arc<Transfers>,
     node: NodeId,
     number: u64,
 }
@@ -191,13 +204,17 @@ impl Source {
             self.env.call(self.node, &Request::Part(self.number)),
         )
         .await;
-        match answer {
-            Ok(Ok(Response::Part { left, items })) => {
+        let Ok(Ok(answer)) = answer else {
+            return Err(Broken("the node that has it does not answer".into()));
+        };
+        match self.transfers.fetch_answer(self.node, answer).await {
+            Ok(Response::Part { left, items }) => {
                 let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))
             }
-            Ok(Ok(Response::Refused(why))) => Err(Broken(why)),
-            _ => Err(Broken("the node that has it does not answer".into())),
+            Ok(Response::Refused(why)) => Err(Broken(why)),
+            Ok(_) => Err(Broken("the node that has it answers something else".into())),
+            Err(error) => Err(Broken(error.to_string())),
         }
     }
 }

@@ -18,12 +18,14 @@ pub mod access;
 pub mod blocking;
 mod clears;
 pub mod export;
+mod large;
 pub mod load;
 pub mod long;
 mod lost_copies;
 pub mod migrate;
 pub mod multi_key;
 pub mod peer_latency;
+pub mod progress;
 pub mod pubsub;
 pub mod quorum;
 mod read;
@@ -34,6 +36,7 @@ mod route;
 pub mod scripts;
 mod shared;
 pub mod trace;
+pub mod transfer;
 pub mod wait;
 pub mod write;
 
@@ -70,11 +73,13 @@ use crate::resp::Arguments;
 use crate::resp::Reply;
 use crate::storage::Ticket;
 
+pub use self::large::MANY_ARGUMENTS;
 use self::load::Load;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
 use self::scripts::failover::FailoverLogs;
 pub use self::shared::CoordinatorCore;
+use self::transfer::Transfers;
 pub use self::write::term::GrantedTerm;
 use self::write::term::HeldTerms;
 
@@ -169,6 +174,8 @@ pub struct Coordinator {
     pub failover_logs: Arc<FailoverLogs>,
     /// The terms under which this node coordinates.
     pub terms: Arc<HeldTerms>,
+    /// Lends and fetches what is large.
+    pub transfers: Arc<Transfers>,
     /// Pulls from other replicas.
     pub syncs: Syncs,
     /// Under which terms strict writes were made.
@@ -200,6 +207,7 @@ impl Coordinator {
         replica.set_busy(scripts.running.busy());
         let core = CoordinatorCore::new(env, replica, view, quorums, databases, timeout);
         let terms = HeldTerms::new(&core);
+        let transfers = Transfers::new(&core);
         Coordinator {
             written: write::strict::Written::new(&core.replica),
             slots_moved: Arc::default(),
@@ -215,11 +223,12 @@ impl Coordinator {
             notified: Notified::default(),
             watched: scripts::watched::Watched::default(),
             waiters: Waiters::new(&core),
-            long_replies: LongReplies::new(&core),
+            long_replies: LongReplies::new(&core, &transfers),
             idempotent_writes: IdempotentWrites::new(&core),
             feeds: export::Feeds::default(),
             failover_logs: FailoverLogs::new(&core),
-            syncs: Syncs::new(&core, &terms),
+            syncs: Syncs::new(&core, &terms, &transfers),
+            transfers,
             terms,
             core,
         }

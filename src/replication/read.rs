@@ -15,16 +15,20 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use smallvec::SmallVec;
+use tokio::time::error::Elapsed;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use super::quorum::Need;
+use super::repair::sync::SyncError;
 use super::scripts::transaction;
 use super::trace::{self, Step};
+use super::transfer::Versions;
 use super::write::fan_out;
 use super::write::fan_out::Nodes;
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
-use crate::causality::{Cell, Dot, RowAnswer};
+use crate::causality::cell::texts_of;
+use crate::causality::{Cell, Dot, RowAnswer, Text, Version};
 use crate::cluster::ClusterView;
 use crate::cluster::view::ReplicaSlot;
 use crate::commands::{Answer, Call};
@@ -44,6 +48,26 @@ type Heard = (NodeId, Option<Vec<Answered>>);
 
 /// A peer's answer about a row, and the digest that the key's other rows had here when it was asked.
 type Answered = (RowAnswer, u128);
+
+/// Rows with what a peer answered about each.
+struct AnsweredRows<'a>(&'a [Bytes], &'a mut [Answered]);
+
+impl Versions for AnsweredRows<'_> {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+        self.0
+            .iter()
+            .zip(&mut *self.1)
+            .flat_map(|(row, (answer, _))| {
+                texts_of(&mut answer.change.new).map(move |(dot, text)| (row, dot, text))
+            })
+    }
+}
+
+fn has_large(versions: &[Version]) -> bool {
+    versions
+        .iter()
+        .any(|version| version.payload.text().and_then(Text::large).is_some())
+}
 
 /// A question to some peers of which enough must answer.
 struct Question<'a> {
@@ -263,7 +287,7 @@ impl Coordinator {
             .max()
             .unwrap_or_default();
         let now = Instant::now();
-        let deadline = now + asking.timeout;
+        let mut deadline = now + asking.timeout;
         let mut late_at = now + late;
         while question.heard.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
@@ -281,7 +305,11 @@ impl Coordinator {
                     late_at = deadline;
                     self.hedge(&mut question);
                 }
-                Ok(None) | Err(_) => break,
+                Err(_) => match self.progress.later(Some(region)) {
+                    Some(later) => (deadline, late_at) = (later, later),
+                    None => break,
+                },
+                Ok(None) => break,
             }
         }
         self.note_the_slow(&question);
@@ -293,23 +321,36 @@ impl Coordinator {
         self: &'a Arc<Self>,
         question: &mut Question<'a>,
         peer: NodeId,
-        answers: Vec<Answered>,
+        mut answers: Vec<Answered>,
         (repairs, deadline): (bool, Instant),
     ) -> Result<(), Fault> {
         trace::note(Step::Heard(peer));
         self.answered(question, peer);
-        question.note_brought(peer, &answers);
         let region = question.region;
         let rows = question.rows;
+        let mut turn = None;
+        if answers
+            .iter()
+            .any(|(answer, _)| has_large(&answer.change.new))
+        {
+            let mut rows = AnsweredRows(rows, &mut answers);
+            let fetching = self
+                .transfers
+                .fetch_answered((peer, region), &mut rows, None);
+            let Ok(fetched) = Box::pin(fetching).await else {
+                self.ask_next(question);
+                return Ok(());
+            };
+            turn = fetched;
+        }
+        question.note_brought(peer, &answers);
         let Merged { repair, differing } = self.merge_answers(peer, region, rows, answers)?;
+        drop(turn);
         question
             .take_unsure()
             .into_iter()
             .for_each(|peer| self.ask_it(question, peer));
-        match (
-            timeout_at(deadline, self.syncs.level(peer, region, &differing)).await,
-            repair,
-        ) {
+        match (self.level(peer, region, &differing, deadline).await, repair) {
             (Ok(Ok(())), Some(repair)) if repairs => question.asked.push(Box::pin(async move {
                 let repaired = matches!(repair.await, Ok(Response::Done));
                 (peer, repaired.then(Vec::new))
@@ -323,6 +364,21 @@ impl Coordinator {
             _ => drop(self.ask_next(question)),
         }
         Ok(())
+    }
+
+    /// Merges the other rows of keys whose digests differ at a peer.
+    async fn level(
+        &self,
+        peer: NodeId,
+        region: Region,
+        heads: &[Bytes],
+        deadline: Instant,
+    ) -> Result<Result<(), SyncError>, Elapsed> {
+        if heads.is_empty() {
+            return Ok(Ok(()));
+        }
+        let levelling = self.syncs.level(peer, region, heads);
+        Box::pin(self.progress.patiently(Some(region), deadline, levelling)).await
     }
 
     fn question<'a>(
@@ -432,7 +488,10 @@ impl Coordinator {
         Box::pin(async move {
             let mut answers = Vec::with_capacity(calls.len());
             for (call, digest) in calls {
-                match call.await {
+                let Ok(answer) = call.await else {
+                    return (peer, None);
+                };
+                match self.transfers.fetch_answer(peer, answer).await {
                     Ok(Response::Row(answer)) => answers.push((answer, digest)),
                     _ => return (peer, None),
                 }
@@ -472,7 +531,7 @@ impl Coordinator {
             conditional: false,
             exact: false,
         };
-        let repair = is_sent.then(|| self.env.call(peer, &request));
+        let repair = is_sent.then(|| self.transfers.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);
             // What was written here since the question is no difference.

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::trace::{self, Step};
 use super::write::idempotency::TIMEOUTS;
-use super::{Coordinator, Finished, Started, Task};
+use super::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
@@ -29,6 +29,9 @@ pub const MAX_HOPS: u8 = 2;
 /// that it is one.
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// The error of a forwarded command whose time has passed.
+pub(super) const TOO_LATE: &str = "UNAVAILABLE not done: it waited for too long";
+
 /// A coordinator that was sent a write, and did not answer.
 struct Silent;
 
@@ -42,6 +45,9 @@ impl Silent {
 impl Coordinator {
     /// Starts a command of which the arity has been checked and which reads or writes keys.
     pub fn start(self: &Arc<Self>, task: Task) -> Started {
+        if task.args.len() >= MANY_ARGUMENTS {
+            self.env.step_aside();
+        }
         match self.regions_of(&task) {
             Regions::TooLong => Started::Done(Finished::reply(Reply::error(format!(
                 "ERR key is longer than {MAX_KEY_BYTES} bytes"
@@ -112,10 +118,20 @@ impl Coordinator {
             let this = self.clone();
             return Started::Later(Box::pin(async move {
                 match this.scripts.running.wait_for(region).await {
-                    Ok(()) => this.run(task).await,
+                    Ok(()) => this.run_streamed(task).await,
                     Err(busy) => busy.into(),
                 }
             }));
+        }
+        if self.replica.long_work().holds(region) {
+            let this = self.clone();
+            return Started::Later(Box::pin(async move {
+                this.await_region(region).await;
+                this.run_streamed(task).await
+            }));
+        }
+        if self.needs_preparing(&task) {
+            return self.start_prepared(region, task);
         }
         if !task.spec.only_looks {
             let now = self.env.now_ms();
@@ -242,8 +258,22 @@ impl Coordinator {
                 idempotency_id: task.idempotency_id,
                 until_ms: self.until(node, time_limit, task.until_ms),
             };
-            match timeout(time_limit, self.env.call(node, &request)).await {
-                Ok(Ok(Response::Reply { reply, wrote })) => {
+            let sent = Instant::now();
+            match self
+                .ask_coordinator(node, region, request, time_limit)
+                .await
+            {
+                // It was not begun in time because large work was ahead of it.
+                Ok(Response::Reply {
+                    reply: Reply::Error(why),
+                    ..
+                }) if why == TOO_LATE
+                    && task.until_ms.is_none()
+                    && self.progress.last(Some(region)) >= Some(sent) =>
+                {
+                    tried.pop();
+                }
+                Ok(Response::Reply { reply, wrote }) => {
                     let reply = if quorum.trace {
                         self.unfold(reply)
                     } else {
@@ -255,19 +285,19 @@ impl Coordinator {
                     }
                     return Ok(Finished { reply, wrote });
                 }
-                Ok(Ok(Response::Long { shape, number })) => {
+                Ok(Response::Long { shape, number }) => {
                     return Ok(self.long_replies.long_at(node, shape, number).await);
                 }
-                Ok(Ok(Response::Named(replies))) => {
+                Ok(Response::Named(replies)) => {
                     return Ok(self.long_replies.named_at(node, replies).await);
                 }
                 // The node refused without any effect, so the next one may be tried.
-                Ok(Ok(Response::Refused(why))) => refused = Some(why),
-                Ok(Err(CallError::NotSent)) => {}
-                Ok(Ok(_)) if writes => {
+                Ok(Response::Refused(why)) => refused = Some(why),
+                Err(CallError::NotSent) => {}
+                Ok(_) if writes => {
                     return Ok(Finished::unknown("the coordinator answered something else"));
                 }
-                Err(_) | Ok(Err(CallError::NoAnswer)) if writes => {
+                Err(CallError::NoAnswer) if writes => {
                     metrics::UNKNOWN_OUTCOMES.increment();
                     return Err(Silent);
                 }
@@ -279,6 +309,36 @@ impl Coordinator {
                 .as_deref()
                 .unwrap_or("no replica of this key is reachable"),
         ))
+    }
+
+    /// Sends a command, and waits for `time_limit` from then and from each part that is fetched of it, and beyond that
+    /// while large work in its region gets on.
+    async fn ask_coordinator(
+        &self,
+        node: NodeId,
+        region: Region,
+        request: Request,
+        time_limit: Duration,
+    ) -> Result<Response, CallError> {
+        let (mut call, lent) = self.transfers.forward(node, region, &request);
+        drop(request);
+        let mut deadline = Instant::now() + time_limit;
+        let answer = loop {
+            if let Ok(answer) = self
+                .progress
+                .patiently(Some(region), deadline, &mut call)
+                .await
+            {
+                break answer?;
+            }
+            let later = lent.as_ref().and_then(|lent| lent.last_read());
+            let later = later.map(|read| read + time_limit);
+            deadline = later
+                .filter(|later| *later > Instant::now())
+                .ok_or(CallError::NoAnswer)?;
+        };
+        let fetched = self.transfers.fetch_answer(node, answer).await;
+        fetched.map_err(|_| CallError::NoAnswer)
     }
 
     /// The coordinator of a region, or the next live one of its preference list after those that were tried.

@@ -7,18 +7,22 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tokio::time::error::Elapsed;
 
 use super::Finished;
+use super::progress::Progress;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use crate::base::id::{Db, Region};
-use crate::cluster::ClusterView;
+use crate::cluster::{ClusterView, TRANSFERS};
 use crate::env::Env;
 use crate::replica::Replica;
 use crate::storage::Ticket;
 
 /// The throughput assumed of the slowest supported network and disk: 10 MB a second.
 const LEAST_BYTES_PER_MICRO: u64 = 10;
+/// An argument may be an element, which takes as long as so many bytes.
+const ARGUMENT_BYTES: usize = 100;
 
 /// The state that every part of the coordinator may use. It refers to none of them.
 pub struct CoordinatorCore {
@@ -38,6 +42,8 @@ pub struct CoordinatorCore {
     pub timeout: Duration,
     /// The gate of background work.
     pub throttle: Throttle,
+    /// Where large work is under way.
+    pub progress: Arc<Progress>,
 }
 
 impl CoordinatorCore {
@@ -49,7 +55,16 @@ impl CoordinatorCore {
         databases: u16,
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
+        let progress = Progress::new(timeout);
+        let (tell, aside) = (progress.clone(), env.clone());
+        replica.long_work().on_begin(Box::new(move |region| {
+            let under_way = tell.begin(region);
+            aside.step_aside();
+            Box::new(under_way)
+        }));
+        replica.pages().allow_patches(all_read_patches(&view));
         Arc::new(CoordinatorCore {
+            progress,
             env,
             replica,
             view: ArcSwap::from_pointee(view),
@@ -63,6 +78,7 @@ impl CoordinatorCore {
 
     /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
+        self.replica.pages().allow_patches(all_read_patches(&view));
         self.view.store(Arc::new(view));
         *self.swapped.lock() = Instant::now();
     }
@@ -76,8 +92,20 @@ impl CoordinatorCore {
 
     /// How long to wait for an answer about a command: long ones take time to travel and to be stored.
     pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
-        let bytes: usize = args.iter().map(Bytes::len).sum();
+        let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
         self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+    }
+
+    /// Waits for `work` for so long, and beyond that while large work gets on in a region, or in any.
+    pub async fn within<T>(
+        &self,
+        region: Option<Region>,
+        time: Duration,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Elapsed> {
+        self.progress
+            .patiently(region, Instant::now() + time, work)
+            .await
     }
 
     /// The region of a key.
@@ -95,4 +123,8 @@ impl CoordinatorCore {
             Err(error) => Finished::unknown(error),
         }
     }
+}
+
+fn all_read_patches(view: &ClusterView) -> bool {
+    view.nodes.keys().all(|node| view.can(*node, TRANSFERS))
 }

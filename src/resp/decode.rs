@@ -11,7 +11,11 @@
 //! The redis-protocol crate has no inline commands or limits, and overflows its stack on nested arrays, so it is only
 //! an oracle in tests.
 
+mod large;
+
+use self::large::Counting;
 use super::inline;
+use crate::base::budget::{Budget, COUNTED_FROM, NO_MEMORY};
 use crate::base::limits::{
     MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES,
 };
@@ -19,6 +23,7 @@ use crate::base::num::parse_i64;
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr2;
 use smallvec::SmallVec;
+use std::sync::Arc;
 
 /// A request: the command's name and its arguments, at least one. Each is a slice of the buffer that it came in and
 /// keeps that alive: copy what is to live longer than the request.
@@ -102,6 +107,9 @@ pub enum ProtocolError {
     /// Quotes of an inline request that are not closed.
     #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
+    /// The request does not fit beside what is in flight. The connection goes on after this one, and only this one.
+    #[error("{NO_MEMORY}")]
+    NoMemory,
 }
 
 impl ProtocolError {
@@ -117,6 +125,7 @@ impl ProtocolError {
             ]
             .concat()
             .into(),
+            ProtocolError::NoMemory => NO_MEMORY.into(),
             other => format!("ERR {other}").into(),
         }
     }
@@ -136,6 +145,7 @@ pub struct Decoder {
     arguments: Arguments,
     /// Bytes of those.
     held: usize,
+    counting: Counting,
     failed: Option<ProtocolError>,
 }
 
@@ -150,6 +160,7 @@ impl Decoder {
             searched: 0,
             arguments,
             held: 0,
+            counting: Counting::default(),
             failed: None,
         }
     }
@@ -157,6 +168,11 @@ impl Decoder {
     /// Changes what the client may send, from the next header on: after AUTH, RESET or CONFIG SET.
     pub fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
+    }
+
+    /// Has large requests count against a node's memory in flight.
+    pub fn set_budget(&mut self, budget: Arc<Budget>) {
+        self.counting.budget = budget;
     }
 
     /// The limits in force.
@@ -169,6 +185,7 @@ impl Decoder {
     /// caller's to hold.
     pub fn held(&self) -> usize {
         self.held
+            .saturating_add(self.counting.held())
             .saturating_add(self.arguments.len().saturating_mul(size_of::<Bytes>()))
     }
 
@@ -177,19 +194,22 @@ impl Decoder {
     /// of it, so a reader needs no room of its own making beyond a usual read.
     ///
     /// # Errors
-    /// [`ProtocolError`], now and at every later call.
+    /// [`ProtocolError`], now and at every later call; [`ProtocolError::NoMemory`] only once.
     #[inline]
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Arguments>, ProtocolError> {
         if let Some(error) = self.failed {
             return Err(error);
         }
         if self.missing == 0
+            && !self.counting.is_refused()
             && let Some(arguments) = self.whole(buffer)
         {
             return Ok(Some(arguments));
         }
-        self.advance(buffer)
-            .inspect_err(|&error| self.failed = Some(error))
+        self.advance(buffer).inspect_err(|&error| match error {
+            ProtocolError::NoMemory => (self.arguments, self.held) = (Arguments::new(), 0),
+            error => self.failed = Some(error),
+        })
     }
 
     /// The next request if it is all there and ordinary. Everything else, and every error, is for [`Decoder::advance`],
@@ -238,6 +258,9 @@ impl Decoder {
     }
 
     fn advance(&mut self, buffer: &mut BytesMut) -> Result<Option<Arguments>, ProtocolError> {
+        if self.counting.is_refused() && !self.skip(buffer)? {
+            return Ok(None);
+        }
         while self.missing == 0 {
             match buffer.first().copied() {
                 None => return Ok(None),
@@ -255,7 +278,24 @@ impl Decoder {
             }
         }
         self.held = 0;
+        self.counting.finish(self.arguments.first_mut());
         Ok(Some(std::mem::take(&mut self.arguments)))
+    }
+
+    /// Skips the rest of a request that was refused; false when it is not all there.
+    fn skip(&mut self, buffer: &mut BytesMut) -> Result<bool, ProtocolError> {
+        while self.missing > 0 {
+            if self.bulk.is_none() {
+                self.bulk = self.length(buffer)?;
+            }
+            match self.bulk {
+                Some(length) if self.counting.skip(buffer, length) => self.bulk = None,
+                _ => return Ok(false),
+            }
+            self.missing -= 1;
+        }
+        self.counting.finish(None);
+        Ok(true)
     }
 
     /// Reads the header of an array; false when it is not all there.
@@ -287,16 +327,28 @@ impl Decoder {
                 None => return Ok(false),
             },
         };
-        if buffer.len() < length.saturating_add(2) {
-            self.bulk = Some(length);
-            make_room(buffer, length.saturating_add(2));
+        self.bulk = Some(length);
+        let is_large = length >= COUNTED_FROM;
+        let argument = if is_large {
+            self.counting.take(buffer, length)?
+        } else if buffer.len() < length + 2 {
+            make_room(buffer, length + 2);
+            None
+        } else {
+            let argument = buffer.split_to(length).freeze();
+            buffer.advance(2);
+            Some(argument)
+        };
+        let Some(argument) = argument else {
             return Ok(false);
-        }
-        self.arguments.push(buffer.split_to(length).freeze());
-        buffer.advance(2);
+        };
+        self.arguments.push(argument);
         self.bulk = None;
         self.missing = self.missing.saturating_sub(1);
         self.held = self.held.saturating_add(length);
+        if !is_large {
+            self.counting.count(length)?;
+        }
         Ok(true)
     }
 

@@ -68,6 +68,7 @@ fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut
 pub(super) fn encode_head(shape: ReplyShape, count: u64, protocol: Protocol, out: &mut BytesMut) {
     let count = usize::try_from(count).unwrap_or(usize::MAX);
     match (shape, protocol) {
+        (ReplyShape::Bulk, _) => header(b'$', count, out),
         (ReplyShape::Set, Protocol::Resp3) => header(b'~', count, out),
         (ReplyShape::Map | ReplyShape::Named, Protocol::Resp3) => header(b'%', count / 2, out),
         (ReplyShape::Pairs, Protocol::Resp3) | (ReplyShape::Named, Protocol::Resp2) => {

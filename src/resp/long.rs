@@ -12,7 +12,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -32,6 +32,8 @@ pub enum ReplyShape {
     Pairs,
     /// A map of names; to RESP2 an array of pairs.
     Named,
+    /// One bulk string, of which they are the pieces. It is counted in bytes.
+    Bulk,
 }
 
 /// A reply that is read while it is written. Its clones are one reply, which can be taken once.
@@ -79,6 +81,11 @@ impl ReplyShape {
 
     /// Appends an item; `left` is how many there were left, this one included.
     pub fn put_item(self, item: &Reply, left: u64, protocol: Protocol, out: &mut BytesMut) {
+        if let (ReplyShape::Bulk, Reply::Bulk(piece)) = (self, item) {
+            out.extend_from_slice(piece);
+            let is_last = left == piece.len() as u64;
+            return out.extend_from_slice(if is_last { b"\r\n" } else { b"" });
+        }
         if left.is_multiple_of(2) {
             encode_pair(self, protocol, out);
         }
@@ -93,6 +100,24 @@ impl ReplyShape {
             ReplyShape::Map => Reply::Map(paired(items)),
             ReplyShape::Pairs => Reply::Pairs(paired(items)),
             ReplyShape::Named => Reply::Named(paired(items)),
+            ReplyShape::Bulk => {
+                let size = items.iter().map(|item| self.size_of(item)).sum::<u64>();
+                let mut all = Vec::with_capacity(size as usize);
+                for item in items {
+                    if let Reply::Bulk(piece) = item {
+                        all.extend_from_slice(&piece);
+                    }
+                }
+                Reply::bulk(all)
+            }
+        }
+    }
+
+    /// How much an item counts.
+    fn size_of(self, item: &Reply) -> u64 {
+        match (self, item) {
+            (ReplyShape::Bulk, Reply::Bulk(piece)) => piece.len() as u64,
+            _ => 1,
         }
     }
 }
@@ -114,6 +139,14 @@ impl Long {
         items: impl Iterator<Item = Reply> + Send + 'static,
     ) -> Long {
         Long::counted(shape, move || count, items)
+    }
+
+    /// A bulk string that is written a piece at a time.
+    pub fn of_bytes(bytes: Bytes, piece: usize) -> Long {
+        let len = bytes.len();
+        let pieces = (0..len).step_by(piece);
+        let pieces = pieces.map(move |at| Reply::Bulk(bytes.slice(at..len.min(at + piece))));
+        Long::new(ReplyShape::Bulk, len as u64, pieces)
     }
 
     /// A reply whose items are not counted yet: `count` is called when the reply is written.
@@ -220,8 +253,11 @@ impl Long {
                     return Err(Broken(String::from_utf8_lossy(&why).into_owned()));
                 }
                 (Some(item), _) => {
+                    let Some(after) = left.checked_sub(self.shape.size_of(&item)) else {
+                        return Err(Broken("it is longer than was said".into()));
+                    };
                     let wanted = take(item, left);
-                    left -= 1;
+                    left = after;
                     rest.left = left;
                     if !wanted {
                         return Ok(if left > 0 {

@@ -126,6 +126,31 @@ impl Reply {
         matches!(self, Reply::Named(pairs) if pairs.iter().any(|(_, value)| matches!(value, Reply::Long(_))))
     }
 
+    /// The reply with all that would be read while it is written, for one who needs it more than once.
+    pub fn into_whole(self) -> Reply {
+        match self {
+            Reply::Long(long) => long.whole(),
+            Reply::Named(pairs) => {
+                let whole = |(name, value): (Reply, Reply)| (name, value.into_whole());
+                Reply::Named(pairs.into_iter().map(whole).collect())
+            }
+            reply => reply,
+        }
+    }
+
+    /// About how many bytes it takes, but for what is read while it is written.
+    pub fn weight(&self) -> usize {
+        let pair = |(one, other): &(Reply, Reply)| one.weight() + other.weight();
+        8 + match self {
+            Reply::Bulk(bytes) | Reply::Verbatim { text: bytes, .. } => bytes.len(),
+            Reply::Array(items) | Reply::Set(items) => items.iter().map(Reply::weight).sum(),
+            Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
+                pairs.iter().map(pair).sum()
+            }
+            _ => 0,
+        }
+    }
+
     /// Whether this is an error.
     pub fn is_error(&self) -> bool {
         matches!(self, Reply::Error(_))

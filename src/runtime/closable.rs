@@ -12,7 +12,8 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
 use crate::storage::{
-    Batch, Durability, Fingerprint, Scroll, Space, Store, StoreError, StoreUsage, Visitor,
+    Batch, Blobs, Durability, Fingerprint, Frozen, Scroll, Space, Staged, Store, StoreError,
+    StoreUsage, Visitor,
 };
 
 /// How often to look whether calls under way have ended.
@@ -23,6 +24,8 @@ pub struct ClosableStore {
     inner: ArcSwapOption<Box<dyn Store>>,
     fingerprint: Fingerprint,
     boot: u128,
+    /// They hold no lock and no thread, and the next life gives other ids.
+    blobs: Arc<dyn Blobs>,
 }
 
 impl ClosableStore {
@@ -30,6 +33,7 @@ impl ClosableStore {
     pub fn new(store: Box<dyn Store>) -> ClosableStore {
         let (fingerprint, boot) = (store.fingerprint(), store.boot_id());
         ClosableStore {
+            blobs: store.blobs(),
             inner: ArcSwapOption::from_pointee(store),
             fingerprint,
             boot,
@@ -114,6 +118,27 @@ impl Store for ClosableStore {
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         self.with(|store| store.write(batch, durability))
+    }
+
+    fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
+        self.with(|store| store.freeze(space))
+    }
+
+    fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
+        self.with(|store| store.stage(batch))
+    }
+
+    fn write_staged(
+        &self,
+        staged: Staged,
+        batch: Batch,
+        durability: Durability,
+    ) -> Result<(), StoreError> {
+        self.with(|store| store.write_staged(staged, batch, durability))
+    }
+
+    fn blobs(&self) -> Arc<dyn Blobs> {
+        self.blobs.clone()
     }
 
     fn is_ready(&self) -> bool {

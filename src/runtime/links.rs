@@ -19,13 +19,14 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, Welcome, abandon, dial};
+use super::outbox::Outbox;
 use super::protection::{self, LinkPolicy, Protection};
 use crate::base::id::NodeId;
 use crate::cluster::{FEATURES, Member};
 use crate::env::CallError;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
-use crate::peer::frame::{put_frame, take_frame};
+use crate::peer::frame::take_frame;
 use crate::peer::{Request, Response};
 use crate::tls::Stream;
 
@@ -79,7 +80,7 @@ struct LinkState {
     tried: bool,
     /// The features that both nodes have.
     features: u64,
-    out: BytesMut,
+    out: Outbox,
     last_id: u64,
     /// The last request that was taken out of the buffer to be written.
     last_taken: u64,
@@ -188,8 +189,9 @@ impl LinkState {
 
     /// What is ready to be written.
     fn take(&mut self) -> BytesMut {
-        self.last_taken = self.last_id;
-        std::mem::take(&mut self.out)
+        let (out, last) = self.out.take();
+        self.last_taken = self.last_taken.max(last);
+        out
     }
 
     /// Whether the peer should have answered something by now.
@@ -211,7 +213,7 @@ impl LinkState {
     fn fall(&mut self) {
         self.up = false;
         self.tried = true;
-        self.out.clear();
+        self.out = Outbox::default();
         self.silent_since = None;
         for (id, sender) in self.waiting.drain() {
             let error = if id > self.last_taken {
@@ -235,7 +237,10 @@ impl Link {
         state.last_id += 1;
         let id = state.last_id;
         let features = state.features;
-        put_frame(&mut state.out, id, |out| request.put(features, out));
+        let is_urgent = matches!(request, Request::Ping { .. } | Request::Progress(_));
+        state
+            .out
+            .push(id, is_urgent, |out| request.put(features, out));
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);

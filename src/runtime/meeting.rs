@@ -115,6 +115,9 @@ pub(super) fn tune(stream: &TcpStream) {
     let _ = socket.set_tcp_keepalive(&keepalive);
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    // A backlog stays in the outbox, where a ping can overtake it.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    let _ = socket.set_tcp_notsent_lowat(256 << 10);
 }
 
 /// Ends a link that carries nothing: what it has not sent is dropped, so that it does not arrive when the network is whole again.

@@ -17,6 +17,7 @@ mod keeper;
 pub mod lifeline;
 mod links;
 mod meeting;
+mod outbox;
 mod peers;
 mod pidfile;
 mod protection;
@@ -50,6 +51,7 @@ use crate::base::id::{ActorId, ClusterId, NodeId};
 use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::config::{Config, Fsync, Settings};
+use crate::model::TextSizes;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
@@ -446,6 +448,7 @@ fn replica_over(
             .map_or(0, |raw| u64::from_be_bytes(*raw)),
         fresh_actor: ActorId(random()),
         returning,
+        text_sizes: TextSizes::default(),
         max_skew_ms: config.max_clock_skew.as_millis() as u64,
         sync: match config.fsync {
             Fsync::Always => SyncPolicy::Always,

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use futures_util::future::FutureExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,11 +13,12 @@ use tokio::time::{Duration, Instant, timeout};
 use super::files::place_last;
 use super::links::{Links, invalid};
 use super::meeting::{Introduction, accept, refuse_encryption, tune};
+use super::outbox::Outbox;
 use super::protection::LinkPolicy;
 use crate::base::id::NodeId;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
-use crate::peer::frame::{put_frame, take_frame};
+use crate::peer::frame::take_frame;
 use crate::peer::{Request, Response};
 use crate::tls::{Party, Refused, Stream};
 
@@ -31,7 +31,7 @@ const MAX_ANSWER_BYTES: usize = 16 << 20;
 /// Answers on their way to a peer.
 #[derive(Default)]
 struct Answers {
-    out: Mutex<BytesMut>,
+    out: Mutex<Outbox>,
     /// Notified when there is something to write.
     bell: Notify,
     /// Notified when the buffered answers have been written.
@@ -42,7 +42,8 @@ impl Answers {
     fn push(&self, id: u64, response: &Response) {
         let mut out = self.out.lock();
         let was_empty = out.is_empty();
-        put_frame(&mut out, id, |out| response.put(out));
+        let is_urgent = matches!(response, Response::Pong { .. });
+        out.push(id, is_urgent, |out| response.put(out));
         drop(out);
         if was_empty {
             self.bell.notify_one();
@@ -137,7 +138,7 @@ async fn serve(
     let (mut reading, mut writing) = tokio::io::split(stream);
     let write = async {
         loop {
-            let out = std::mem::take(&mut *answers.out.lock());
+            let (out, _) = answers.out.lock().take();
             if out.is_empty() {
                 answers.bell.notified().await;
             } else {

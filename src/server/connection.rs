@@ -9,6 +9,7 @@
 //! take the slow path.
 
 mod exchange;
+mod large_replies;
 mod moving;
 mod pushes;
 mod slot_refresh;
@@ -38,17 +39,19 @@ use super::dispatch::{TouchedKeys, Wrote, touched};
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
+use crate::base::budget::NO_MEMORY;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{Host, Pause};
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
 use crate::commands::{CommandError, Session, Spec};
 use crate::config::Requirement;
+use crate::metrics;
 use crate::node::Node;
 use crate::replication::blocking::waiting::is_nothing;
 use crate::replication::trace::Trace;
-use crate::replication::{Finished, Started};
-use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, Reply, ReplyShape, encode};
+use crate::replication::{Finished, MANY_ARGUMENTS, Started};
+use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, ProtocolError, Reply, encode};
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
 
@@ -156,8 +159,10 @@ impl Server {
         let id = session.id;
         self.logins
             .set_pending(id, !session.authenticated || tls == Requirement::Yes);
+        let mut decoder = Decoder::new(self.limits(session.authenticated));
+        decoder.set_budget(self.node().replica().pages().budget().clone());
         let connection = Connection {
-            decoder: Decoder::new(self.limits(session.authenticated)),
+            decoder,
             trusted: session.authenticated,
             session,
             input: BytesMut::new(),
@@ -306,6 +311,9 @@ impl Connection {
                         );
                         return Err(End::Gone);
                     }
+                    if args.len() >= MANY_ARGUMENTS {
+                        node.coordinator.env.step_aside();
+                    }
                     if let Some(rest) = self.serve_one(node, args, &mut began) {
                         rest.await;
                     }
@@ -322,7 +330,18 @@ impl Connection {
                         (began, served) = (Instant::now(), 0);
                     }
                 }
-                Ok(None) => return self.finish_batch(node, stream).await,
+                Ok(None) => {
+                    // A socket that always has more of a large request would keep this thread.
+                    if self.decoder.held() >= FLUSH_BYTES {
+                        yield_now().await;
+                    }
+                    return self.finish_batch(node, stream).await;
+                }
+                Err(ProtocolError::NoMemory) => {
+                    metrics::OVERLOADS.increment();
+                    self.altered = true;
+                    self.refuse(NO_MEMORY.into(), &mut began);
+                }
                 Err(error) => {
                     self.drain().await;
                     encode(
@@ -536,25 +555,6 @@ impl Connection {
             _ if !wanted => {}
             Reply::Named(pairs) if has_long => self.put_named(pairs),
             reply => self.put_one(reply),
-        }
-    }
-
-    fn put_one(&mut self, reply: Reply) {
-        match reply {
-            Reply::Long(long) => self
-                .long
-                .push((self.output.len(), self.session.protocol, long)),
-            reply => encode(&reply, self.session.protocol, &mut self.output),
-        }
-    }
-
-    /// Writes named replies, some of which are streamed.
-    fn put_named(&mut self, pairs: Vec<(Reply, Reply)>) {
-        let (protocol, count) = (self.session.protocol, pairs.len() as u64 * 2);
-        ReplyShape::Named.put_head(count, protocol, &mut self.output);
-        for (name, value) in pairs {
-            ReplyShape::Named.put_item(&name, 2, protocol, &mut self.output);
-            self.put_one(value);
         }
     }
 

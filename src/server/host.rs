@@ -350,6 +350,8 @@ pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
     node.replica().hints().set_limit(config.hint_limit);
+    let in_flight = system::in_flight_bytes(config.max_in_flight);
+    node.replica().pages().budget().set_limit(in_flight);
     node.coordinator
         .scripts
         .running

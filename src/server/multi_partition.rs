@@ -310,7 +310,9 @@ impl MultiPartitionRun<'_> {
     fn perform(&mut self, spec: &'static Spec, args: &Arguments) -> Finished {
         let latest = Instant::now() + self.calling.node.coordinator.timeout * TIMEOUTS;
         loop {
-            let finished = self.perform_once(spec, args.clone());
+            let mut finished = self.perform_once(spec, args.clone());
+            // Both the script and its standby read it.
+            finished.reply = finished.reply.into_whole();
             let has_written = self.doubtful || self.wrote.is_some();
             if !has_written || !finished.was_not_done() || Instant::now() >= latest {
                 return finished;

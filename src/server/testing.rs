@@ -81,6 +81,7 @@ pub fn server_among(members: u64, config: &str) -> (Arc<Server>, Arc<MemoryStore
         fresh_actor: ActorId(9),
         returning: false,
         max_skew_ms: 500,
+        text_sizes: Default::default(),
         sync: SyncPolicy::EverySec,
     };
     let replica = Arc::new(Replica::open(store.clone(), options).unwrap());

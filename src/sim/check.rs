@@ -15,8 +15,10 @@ use crate::base::codec::Reader;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
+use crate::model::ReadText;
 use crate::model::RowKey;
 use crate::node::Node;
+use crate::replica::load_stored;
 use crate::replica::{Replica, Tally};
 use crate::resp::Reply;
 use crate::storage::Space;
@@ -342,10 +344,11 @@ pub fn cell_of(world: &World, db: Db, key: &[u8]) -> Result<Arc<Cell>, String> {
         .find(|(at, _)| *at == region)
         .and_then(|(_, owners)| owners.first().cloned());
     let owner = found.ok_or("a region without an owner")?;
-    owner
-        .replica()
-        .cell(region, &RowKey::head(db, key))
-        .map_err(|fault| fault.to_string())
+    let loaded = owner.replica().view(region, 0, |view| {
+        let cell = view.cell(key)?;
+        view.load_cell(cell)
+    });
+    loaded.map_err(|fault| fault.to_string())
 }
 
 fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
@@ -399,7 +402,7 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
     let rows = rows
         .into_iter()
         .filter(|(row, _)| !index(row))
-        .map(|(row, raw)| Ok((row, said_to_others(raw)?)));
+        .map(|(row, raw)| Ok((row, said_to_others(replica, raw)?)));
     let rows: Result<BTreeMap<Bytes, Bytes>, String> = rows.collect();
     Ok(rows?
         .into_iter()
@@ -408,8 +411,9 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
 }
 
 /// A stored row without what its replica knows for itself; nothing if there is nothing else.
-fn said_to_others(raw: Bytes) -> Result<Bytes, String> {
-    let cell = Cell::read_stored(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
+fn said_to_others(replica: &Replica, raw: Bytes) -> Result<Bytes, String> {
+    let mut cell = Cell::read_stored(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
+    load_stored(&**replica.store(), &mut cell).map_err(|fault| fault.to_string())?;
     let mut out = Vec::new();
     if !cell.is_empty() {
         cell.put(&mut out);

@@ -168,7 +168,13 @@ impl SimClient {
 
     pub(super) fn value(&mut self) -> Bytes {
         self.written += 1;
-        format!("v{}.{}", self.number, self.written).into()
+        let is_long = self.world.config.has_large_values() && !self.written.is_multiple_of(3);
+        let digits = if is_long {
+            self.written as usize * 17 % 90
+        } else {
+            0
+        };
+        format!("v{}.{:0digits$}", self.number, self.written).into()
     }
 }
 

@@ -195,7 +195,7 @@ fn values_of(entry: &Element) -> Vec<Bytes> {
     let values = Visible::of(entry.cell.versions(), 0)
         .into_iter()
         .flat_map(|visible| visible.values().collect::<Vec<_>>());
-    let values = values.filter_map(|(_, value)| fields(&value.data).into_iter().nth(1));
+    let values = values.filter_map(|(_, value)| fields(value.data.whole()).into_iter().nth(1));
     values
         .filter_map(|value| {
             if let Reply::Bulk(value) = value {

@@ -7,6 +7,7 @@ use super::old;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::config::StrictDatabases;
+use crate::model::TextSizes;
 use crate::node::NodeOptions;
 use crate::replication::repair::throttle::Rules;
 use crate::ring::{Partitions, Replicas};
@@ -57,6 +58,8 @@ pub struct SimConfig {
     pub old: Vec<u64>,
     /// Most bytes of rows in one message of a comparison.
     pub page: u64,
+    /// From which sizes on values are paged, and travel in parts.
+    pub text_sizes: TextSizes,
     /// The layout changes that operators make.
     pub operators: Operators,
 }
@@ -183,6 +186,7 @@ impl SimConfig {
             contended: Rng::new(rng.clone().next_u64() ^ 0xc047).chance(0.1),
             old: Vec::new(),
             page: Rules::default().page,
+            text_sizes: TextSizes::default(),
             operators: Operators::default(),
         };
         SimConfig {
@@ -192,6 +196,7 @@ impl SimConfig {
         .with_second(rng)
         .with_earlier(rng)
         .with_old(rng)
+        .with_large_values(rng)
     }
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
@@ -269,6 +274,28 @@ impl SimConfig {
             self.think *= 8;
         }
         self
+    }
+
+    /// In some clusters values of some dozen bytes are large: they are paged, patched, and fetched in parts.
+    fn with_large_values(mut self, rng: &Rng) -> SimConfig {
+        let mut rng = Rng::new(rng.clone().next_u64() ^ 0xb10b);
+        if rng.chance(0.3) {
+            // Old collections would take too many parts.
+            let scale = if self.old.is_empty() { 1 } else { 64 };
+            self.text_sizes = TextSizes {
+                edited: 20,
+                paged: 20,
+                blob: scale * (24 + rng.below(60) as usize),
+                message: scale * (150 + rng.below(600) as usize),
+                part: scale * (16 + rng.below(100) as usize),
+            };
+        }
+        self
+    }
+
+    /// Whether some of the values that clients write are to be large.
+    pub fn has_large_values(&self) -> bool {
+        self.text_sizes != TextSizes::default()
     }
 
     /// All databases have one N, as it was when earlier seeds were found.

@@ -12,12 +12,14 @@ use tokio::time::sleep;
 use super::env::SimEnv;
 use super::oracle::Oracle;
 use super::plant::{Plant, end_of, forget_counting};
+use crate::base::codec::Reader;
 use crate::base::rng::Rng;
+use crate::causality::Cell;
 use crate::env::Env;
 use crate::storage::memory::DiskImage;
 use crate::storage::{
-    Batch, Committer, Durability, Fingerprint, MemoryStore, Space, Store, StoreError, StoreUsage,
-    SyncPolicy, Visitor,
+    Batch, Blobs, Change, Committer, Durability, Fingerprint, MemoryStore, Space, Store,
+    StoreError, StoreUsage, SyncPolicy, Visitor,
 };
 
 /// How many of its former states a disk can return to.
@@ -169,7 +171,16 @@ impl Store for SimDisk {
     }
 
     fn write(&self, mut batch: Batch, mut durability: Durability) -> Result<(), StoreError> {
-        self.oracle.lock().sees_batch(&batch);
+        self.oracle.lock().sees_batch(&batch, None);
+        let is_paged = |change: &&Change| {
+            let cell = change
+                .value
+                .clone()
+                .map(|raw| Cell::read(&mut Reader::new(raw)));
+            change.space == Space::Data
+                && cell.is_some_and(|cell| cell.is_ok_and(|it| it.has_large()))
+        };
+        let paged: Batch = batch.iter().filter(is_paged).cloned().collect();
         if let Some(plant) = self.plant {
             plant.on_batch(&mut batch, self.rng.lock().next_u64());
             if plant == Plant::DiskLies {
@@ -183,7 +194,13 @@ impl Store for SimDisk {
             }
             return self.check_writable();
         }
-        self.rows.write(batch, durability)
+        self.rows.write(batch, durability)?;
+        self.oracle.lock().sees_batch(&paged, Some(&self.rows));
+        Ok(())
+    }
+
+    fn blobs(&self) -> Arc<dyn Blobs> {
+        self.rows.blobs()
     }
 
     fn sync(&self) -> Result<(), StoreError> {

@@ -24,6 +24,7 @@ pub mod hashes;
 pub mod history;
 pub mod layouts;
 pub mod lists;
+mod loans;
 pub mod losses;
 pub mod nemesis;
 pub mod net;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::config::Weather;
 use super::env::SimEnv;
+use super::loans::show_delta;
 use super::oracle::Oracle;
 use super::plant::Plant;
 use crate::base::id::NodeId;
@@ -295,15 +296,8 @@ impl Net {
         let features = sender.map_or(FEATURES, |(node, _)| {
             features(node, from.0) & features(node, to)
         });
-        if let (Request::Apply { delta, .. } | Request::Keep { delta, .. }, Some((node, _))) =
-            (request, sender)
-        {
-            self.oracle.lock().sees_delta(
-                self.now_ms(),
-                node.replica().actor(),
-                delta,
-                matches!(request, Request::Apply { term: None, .. }),
-            );
+        if let Some((node, _)) = sender {
+            show_delta(&self.oracle, self.now_ms(), node, request);
         }
         let (answer, answered) = oneshot::channel();
         let to = (to, to_life);

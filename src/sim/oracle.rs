@@ -11,10 +11,11 @@ use crate::base::codec::Reader;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::kind::RowRole;
 use crate::causality::cell::put_versions;
-use crate::causality::{Cell, Dot, Payload, Version};
+use crate::causality::{Cell, Dot, Payload, Text, Version};
 use crate::model::{Delta, RowKey};
+use crate::replica::load_stored;
 use crate::ring::Partitions;
-use crate::storage::{Batch, Space};
+use crate::storage::{Change, Space, Store};
 
 /// Records every version, the violations and the trace of a run.
 #[derive(Debug)]
@@ -26,6 +27,8 @@ pub struct Oracle {
     replaced: BTreeMap<(Region, Dot), FanOut>,
     /// Where each value was seen: values are unique, but a command that was evaluated again has written its value twice.
     values: BTreeMap<Bytes, Vec<(Region, Dot)>>,
+    /// The bytes of the strings that a patch may go over, which the oracle applies by itself.
+    texts: BTreeMap<(Region, Dot), Bytes>,
     /// Values of SETs that were answered with UNKNOWN, and when.
     given_up: Vec<(Bytes, u64)>,
     /// Values that were first seen in a hint or repair, which does not show when they were written.
@@ -53,6 +56,7 @@ impl Oracle {
             versions: BTreeMap::new(),
             replaced: BTreeMap::new(),
             values: BTreeMap::new(),
+            texts: BTreeMap::new(),
             given_up: Vec::new(),
             undated: BTreeSet::new(),
             violations: Vec::new(),
@@ -89,6 +93,9 @@ impl Oracle {
     pub fn sees_delta(&mut self, at_ms: u64, actor: ActorId, delta: &Delta, is_repair: bool) {
         for (row, change) in &delta.rows {
             for version in &change.new {
+                let Some(version) = &self.patched(delta.region, version) else {
+                    continue;
+                };
                 let fresh = !self.versions.contains_key(&(delta.region, version.dot));
                 if fresh && is_repair {
                     self.undated.insert((delta.region, version.dot));
@@ -104,6 +111,24 @@ impl Oracle {
                 }
             }
         }
+    }
+
+    /// A version of a delta with its text whole; none if that cannot be told.
+    fn patched(&self, region: Region, version: &Version) -> Option<Version> {
+        let mut version = version.clone();
+        if let Some(text) = version.payload.text_mut().filter(|it| it.large().is_some()) {
+            let patch = text.patch()?;
+            let mut bytes = match patch.base {
+                Some(base) => self.texts.get(&(region, base))?.to_vec(),
+                None => Vec::new(),
+            };
+            bytes.resize(patch.len, 0);
+            for (offset, write) in &patch.writes {
+                bytes[*offset..][..write.len()].copy_from_slice(&write.read(0..write.len()).ok()?);
+            }
+            *text = Bytes::from(bytes).into();
+        }
+        Some(version)
     }
 
     fn sees_fan_out(&mut self, at_ms: u64, version: (Region, Dot), replaced: &[Dot], fresh: bool) {
@@ -150,15 +175,15 @@ impl Oracle {
         Ok(())
     }
 
-    /// A batch reaches a disk.
-    pub fn sees_batch(&mut self, batch: &Batch) {
+    /// A batch reaches a disk. Its pages can be read only from the `store` that has taken it.
+    pub fn sees_batch(&mut self, batch: &[Change], store: Option<&dyn Store>) {
         for change in batch.iter().filter(|change| change.space == Space::Data) {
             let Some(value) = &change.value else { continue };
             if RowKey::split(&change.key).is_some_and(|(tag, _)| tag.role() == RowRole::Index) {
                 // It has the dot of what it stands for.
                 continue;
             }
-            let (Some(token), Ok(cell)) = (
+            let (Some(token), Ok(mut cell)) = (
                 RowKey::token_of(&change.key),
                 Cell::read(&mut Reader::new(value.clone())),
             ) else {
@@ -169,6 +194,10 @@ impl Oracle {
                 db: Db(change.key[0]),
                 partition: self.partitions.of_token(token),
             };
+            if let Some(Err(fault)) = store.map(|store| load_stored(store, &mut cell)) {
+                self.violate(format!("a value on disk cannot be read: {fault}"));
+            }
+            cell.retain(|version| version.payload.text().and_then(Text::large).is_none());
             cell.versions()
                 .iter()
                 .for_each(|version| self.sees_version(region, &change.key, version));
@@ -216,8 +245,12 @@ impl Oracle {
                 self.violate(format!("dot {} of {region} names two things", version.dot));
             }
             (None, Payload::Value(value)) => {
+                if RowKey::is_head(row) {
+                    self.texts
+                        .insert((region, version.dot), value.data.whole().clone());
+                }
                 self.values
-                    .entry(value.data.clone())
+                    .entry(value.data.whole().clone())
                     .or_default()
                     .push((region, version.dot));
             }

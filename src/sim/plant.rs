@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::config::{Faults, SimConfig};
+use super::loans::forget_bases;
 use crate::base::id::{ActorId, NodeId, Partition};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::cell::{RowAnswer, RowChange};
@@ -89,6 +90,12 @@ plants! {
     ClearUnheard,
     /// An owner that is to pull from a stand-in says that it has and has not.
     PulledInWordOnly,
+    /// A replica writes a patch over zeros instead of over its base.
+    PatchOverNothing,
+    /// A disk takes the row of a patched value without its new sectors.
+    SectorsUnwritten,
+    /// Each part of a loan is read from its beginning.
+    PartsMisplaced,
     /// A stand-in keeps a hint and not the rows.
     HintWithoutRows,
     /// A stand-in forgets the rows it gave back, and keeps the clock that says it has seen them.
@@ -176,6 +183,8 @@ impl Plant {
                     .flat_map(|(_, change)| &mut change.new)
                     .for_each(tell_as_value);
             }
+            (Plant::PatchOverNothing, Request::Apply { delta, .. }) => forget_bases(delta),
+            (Plant::PartsMisplaced, Request::Read(_, range)) => *range = 0..range.len(),
             (Plant::EndsUntold, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
                 let fields = delta
                     .rows
@@ -455,6 +464,9 @@ impl Plant {
             Plant::PulledInWordOnly => {
                 stands_in && !strict && ambushes > 0 && config.hint_limit == 0
             }
+            Plant::PatchOverNothing | Plant::SectorsUnwritten | Plant::PartsMisplaced => {
+                config.has_large_values() && config.replicas > 1 && config.earlier == 0
+            }
             Plant::HintWithoutRows | Plant::RowsForgottenWithoutClock => {
                 stands_in && sloppy && crashes + cuts > 0
             }
@@ -552,6 +564,9 @@ impl Plant {
             }
             Plant::NotesForgotten => batch.retain(|change| !is_note(change.space, &change.key)),
             Plant::TermsForgotten => batch.retain(|change| !is_term(change.space, &change.key)),
+            Plant::SectorsUnwritten => {
+                batch.retain(|change| change.space != Space::Pages || change.key.last() == Some(&0))
+            }
             Plant::HintWithoutRows if hints => batch.retain(|change| change.space != Space::Data),
             Plant::RowsForgottenWithoutClock if forgets => {
                 batch.retain(|change| change.space != Space::Clocks)

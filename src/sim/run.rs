@@ -314,7 +314,7 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             // What a coordinator has left behind when it died may be beside it.
             let exact = config.all_follow() && config.faults.nobody_ends();
             if exact {
-                check_shown(ops, &shown)
+                check_shown(ops, shown.whole())
             } else {
                 Ok(())
             }
@@ -350,7 +350,7 @@ fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
 
 fn values_of(cell: &Cell) -> BTreeSet<Bytes> {
     let value = |payload: &Payload| match payload {
-        Payload::Value(value) => Some(value.data.clone()),
+        Payload::Value(value) => Some(value.data.whole().clone()),
         _ => None,
     };
     cell.versions()
@@ -364,7 +364,7 @@ fn number_of(cell: &Cell) -> Result<i64, String> {
         return Ok(0);
     };
     let text = visible.text();
-    std::str::from_utf8(&text)
+    std::str::from_utf8(text.whole())
         .ok()
         .and_then(|text| text.parse().ok())
         .ok_or(format!("{text:?} is no number"))

@@ -550,6 +550,7 @@ impl World {
             returning,
             max_skew_ms: self.config.options.max_skew.as_millis() as u64,
             sync: self.config.sync,
+            text_sizes: self.config.text_sizes,
         };
         Replica::open(machine.disk.clone(), options)
             .map(Arc::new)

@@ -19,6 +19,9 @@
 //! sync in every batch, no room in the store, a megabyte), and submissions that had no waiter for a
 //! tick.
 //!
+//! A batch of very many rows or bytes is [staged](Store::stage) by its caller, who then commits it:
+//! [`Committer::commit_large`].
+//!
 //! A failed write is final: what was in that batch is unknown, everything later fails at once, and only reopening the
 //! store (and a new committer) ends it. Deliberately absent: retrying, and any opinion on what the changes mean.
 //!
@@ -39,7 +42,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::waiters::Waiters;
-use super::{Batch, Change, Durability, Store, StoreError, notes};
+use super::{Batch, Change, Durability, Staged, Store, StoreError, notes};
 
 /// Bytes that may be queued before [`Committer::over_limit`] says so. Twice what a sick disk of 30 MB/s does in a second.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
@@ -183,6 +186,30 @@ impl Committer {
             queue.notes.extend_from_slice(note);
             queue.extend(changes)
         })
+    }
+
+    /// Like [`submit`](Self::submit), for a batch that would hold up other writers. Blocks while it is staged, and until it
+    /// is committed behind all that was submitted before. A failure of that commit shows in waiting for the ticket.
+    pub fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
+        keep_last(&mut batch);
+        let staged = self.0.store.stage(batch)?;
+        let one_at_a_time = self.0.writing.lock();
+        self.failed().map_or(Ok(()), Err)?;
+        let mut queue = self.0.queue.lock();
+        let before = queue.take();
+        queue.notes.extend_from_slice(note);
+        queue.last += 1;
+        let own = queue.take();
+        drop(queue);
+        let ticket = Ticket(own.last);
+        if !before.changes.is_empty() {
+            self.0.commit(before, None);
+        }
+        self.0.commit(own, Some(staged));
+        drop(one_at_a_time);
+        // Waiters that found the lock held have left their submissions to us.
+        self.0.ring();
+        Ok(ticket)
     }
 
     /// Submits what makes the notes of all batches before `before` superfluous (whole clocks), and drops those notes in
@@ -481,9 +508,7 @@ impl Inner {
         let taken = self.queue.lock().take();
         let count = taken.changes.len();
         if count > 0 {
-            let guard = FailOnPanic(self);
-            self.commit(taken);
-            std::mem::forget(guard);
+            self.commit(taken, None);
         }
         count
     }
@@ -496,6 +521,7 @@ impl Inner {
             bytes,
             next_batch,
         }: Taken,
+        staged: Option<Staged>,
     ) {
         if self.failure.get().is_some() {
             return;
@@ -508,7 +534,13 @@ impl Inner {
         } else {
             Durability::Buffered
         };
-        if let Err(error) = self.store.write(changes, durability) {
+        let guard = FailOnPanic(self);
+        let written = match staged {
+            Some(staged) => self.store.write_staged(staged, changes, durability),
+            None => self.store.write(changes, durability),
+        };
+        std::mem::forget(guard);
+        if let Err(error) = written {
             return self.fail(error);
         }
         self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);

@@ -17,6 +17,8 @@
 //! - Segments that wait are bounded: then a write blocks, and [`Store::is_ready`] says beforehand that it would.
 //! - After a failed append, sync or ingestion the store takes no more writes until reopened, and reads go on.
 
+mod layers;
+
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -28,16 +30,19 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use self::layers::{FrozenLayers, Layers, Merged, MergedBack};
+use super::blobs::BlobFiles;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
-use super::memtable::{Memtable, Rows, RowsBack};
+use super::memtable::{Memtable, Row, Rows};
 use super::room::Room;
 use super::segment;
+use super::staged::{self, Stage, StagedFile};
 use super::tables::Tables;
 use super::wal::{self, Recovered, Sealed, Wal, Writer};
 use super::{
-    Batch, Change, Durability, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space, Store, StoreError,
-    StoreUsage, Visitor,
+    Batch, Blobs, Change, Durability, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space,
+    Staged, Store, StoreError, StoreUsage, Visitor,
 };
 
 /// How often the merge thread checks whether tables need merging.
@@ -55,6 +60,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A [`Store`] in a data directory, with its flush and merge threads.
 pub struct DiskStore {
     shared: Arc<Shared>,
+    blobs: Arc<BlobFiles>,
     threads: Vec<JoinHandle<()>>,
     fingerprint: Fingerprint,
     // Last: the lock goes after everything else is closed.
@@ -80,19 +86,12 @@ struct Shared {
     room: Condvar,
 }
 
-/// Rows in memory.
-struct Layers {
-    /// Of the segment that is being written.
-    active: Memtable,
-    /// Of full segments, oldest first.
-    sealed: Vec<Arc<Sealed>>,
-}
-
 impl DiskStore {
     /// Opens the data directory at `path`, making it if there is none.
     pub fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let mut dir = DataDir::open(path)?;
         let tables = Tables::open(&dir, &options)?;
+        let blobs = BlobFiles::open(dir.make_blobs()?).map_err(OpenError::io(path))?;
         let (wal, recovered) = open_wal(&mut dir, &tables)?;
         let fingerprint = dir.fingerprint()?;
         let sealed = recovered.sealed.into_iter().map(Arc::new).collect();
@@ -102,6 +101,7 @@ impl DiskStore {
             wal,
             rows: RwLock::new(Layers {
                 active: Memtable::default(),
+                staged: None,
                 sealed,
             }),
             segment_bytes: AtomicU64::new(0),
@@ -118,6 +118,7 @@ impl DiskStore {
         shared.note_room();
         let mut store = DiskStore {
             shared,
+            blobs: Arc::new(blobs),
             threads: Vec::new(),
             fingerprint,
             dir,
@@ -129,6 +130,13 @@ impl DiskStore {
             .spawn("redynamo-merge", Shared::merge)
             .map_err(OpenError::io(path))?;
         Ok(store)
+    }
+
+    fn make_durable(&self, durability: Durability) -> Result<(), StoreError> {
+        match durability {
+            Durability::Buffered => Ok(()),
+            Durability::Synced => self.sync(),
+        }
     }
 
     fn spawn(&mut self, name: &str, body: fn(&Shared)) -> io::Result<()> {
@@ -198,13 +206,46 @@ impl Store for DiskStore {
         Box::new(self.shared.merged_back(space, from, to))
     }
 
+    fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
+        let layers = self.shared.rows.read();
+        let tables = self.shared.tables.freeze(space);
+        Ok(Arc::new(FrozenLayers::new(space, &layers, tables)))
+    }
+
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
         batch.iter().try_for_each(Change::check)?;
         self.shared.append(&batch)?;
-        match durability {
-            Durability::Buffered => Ok(()),
-            Durability::Synced => self.sync(),
+        self.make_durable(durability)
+    }
+
+    fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
+        batch.iter().try_for_each(Change::check)?;
+        self.shared.alive()?;
+        let file = StagedFile::write(self.shared.wal.dir(), batch).map_err(|error| {
+            StoreError::NoRoom(format!("a large change cannot be written: {error}").into())
+        })?;
+        self.shared.await_room_for_staged();
+        Ok(Staged(Stage::File(Box::new(file))))
+    }
+
+    fn write_staged(
+        &self,
+        staged: Staged,
+        batch: Batch,
+        durability: Durability,
+    ) -> Result<(), StoreError> {
+        match staged.0 {
+            Stage::Plain(first) => self.write([first, batch].concat(), durability),
+            Stage::File(file) => {
+                batch.iter().try_for_each(Change::check)?;
+                self.shared.append_staged(*file, batch)?;
+                self.make_durable(durability)
+            }
         }
+    }
+
+    fn blobs(&self) -> Arc<dyn Blobs> {
+        self.blobs.clone()
     }
 
     fn is_ready(&self) -> bool {
@@ -246,7 +287,7 @@ impl Store for DiskStore {
         let tables = self.shared.tables.usage(self.shared.room());
         let wal_bytes = written.saturating_add(waiting);
         StoreUsage {
-            disk_bytes: tables.disk_bytes.saturating_add(wal_bytes),
+            disk_bytes: tables.disk_bytes + wal_bytes + self.blobs.disk_bytes(),
             wal_bytes,
             wal_segments: rows.sealed.len() as u64 + 1,
             // Rows share the memory of their frames.
@@ -286,15 +327,50 @@ impl Shared {
         if self.is_full(&writer) {
             self.seal(&mut writer)?;
         }
+        let written = self.log(&mut writer, batch)?;
+        self.rows.write().active.put_all(written);
+        Ok(())
+    }
+
+    /// Begins a segment with a staged file, whose memtable becomes the active one.
+    fn append_staged(&self, mut file: StagedFile, mut batch: Batch) -> Result<(), StoreError> {
+        self.alive()?;
+        let mut writer = self.wal.writer();
+        if !writer.is_empty() {
+            self.seal(&mut writer)?;
+        }
+        batch.insert(0, file.mention());
+        let written = self.log(&mut writer, &batch)?;
+        self.wal.count_staged(&mut writer, file.bytes);
+        file.memtable.put_all(written.into_iter().skip(1));
+        let mut layers = self.rows.write();
+        (layers.active, layers.staged) = (file.memtable, Some(file.number));
+        Ok(())
+    }
+
+    /// Writes a frame, and answers its rows.
+    fn log(&self, writer: &mut Writer, batch: &[Change]) -> Result<Vec<(Space, Row)>, StoreError> {
         let rows = self
             .wal
-            .append(&mut writer, batch)
+            .append(writer, batch)
             .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))?;
         let mut written = Vec::with_capacity(batch.len());
         segment::read_rows(&rows, |space, row| written.push((space, row)))
             .map_err(|e| self.fail(format!("the journal's rows: {e}")))?;
-        self.rows.write().active.put_all(written);
-        Ok(())
+        Ok(written)
+    }
+
+    /// A staged batch fills up to two segments at once. Its writer waits for flushes, so that the others do not have to.
+    /// Under a load that never lets them catch up, it takes its turn after a while.
+    fn await_room_for_staged(&self) {
+        let began = Instant::now();
+        let most = self.options.segments_waiting.saturating_sub(2);
+        while self.rows.read().sealed.len() > most
+            && began.elapsed() < QUIET
+            && self.alive().is_ok()
+        {
+            thread::sleep(PAUSE / 10);
+        }
     }
 
     fn is_full(&self, writer: &Writer) -> bool {
@@ -318,10 +394,12 @@ impl Shared {
             .map_err(|e| self.fail(format!("the journal cannot go on: {e}")))?;
         let mut layers = self.rows.write();
         let memtable = Arc::new(std::mem::take(&mut layers.active));
+        let staged = layers.staged.take();
         layers.sealed.push(Arc::new(Sealed {
             marker,
             memtable,
             bytes,
+            staged,
         }));
         drop(layers);
         *self.sealed_at.lock() = Instant::now();
@@ -349,12 +427,7 @@ impl Shared {
                 self.tables.snapshot(),
             )
         };
-        let mut stored = self.tables.rows(&snapshot, space, from, to);
-        Merged {
-            layers,
-            next: stored.next(),
-            stored,
-        }
+        Merged::new(layers, self.tables.rows(&snapshot, space, from, to))
     }
 
     /// Like `merged`, in descending order.
@@ -377,12 +450,7 @@ impl Shared {
             )
         };
         let layers = layers.into_iter().map(Rows::back).collect();
-        let mut stored = self.tables.rows(&snapshot, space, from, to).rev();
-        MergedBack {
-            layers,
-            next: stored.next(),
-            stored,
-        }
+        MergedBack::new(layers, self.tables.rows(&snapshot, space, from, to).rev())
     }
 
     /// The carrier's life: a spare segment ahead of the writer, then the oldest full one into the tables.
@@ -426,7 +494,10 @@ impl Shared {
             .remove(gone.marker.segment)
             .map_err(|e| e.to_string())?;
         self.ring_for_room();
-        Ok(())
+        let staged = gone.staged.map(|it| staged::path_of(self.wal.dir(), it));
+        staged
+            .map_or(Ok(()), std::fs::remove_file)
+            .map_err(|e| e.to_string())
     }
 
     /// Merges tables and makes room as long as the store is open.
@@ -548,118 +619,6 @@ impl Shared {
         self.failed
             .get_or_init(|| StoreError::Failed(reason.into()))
             .clone()
-    }
-}
-
-impl Layers {
-    /// What is known of a row without the tables: its value, or that it is removed.
-    fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        let sealed = || {
-            self.sealed
-                .iter()
-                .rev()
-                .find_map(|sealed| sealed.memtable.get(space, key))
-        };
-        self.active
-            .get(space, key)
-            .or_else(sealed)
-            .map(|row| row.value())
-    }
-
-    /// The rows of a range, newest layer first.
-    fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
-        let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
-        std::iter::once(&self.active)
-            .chain(sealed)
-            .map(|memtable| memtable.range(space, from, to))
-            .collect()
-    }
-}
-
-/// Rows of all layers and the tables in order: of one key the newest counts.
-struct Merged<I> {
-    layers: Vec<Rows>,
-    next: Option<Result<(Bytes, Bytes), StoreError>>,
-    stored: I,
-}
-
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged<I> {
-    type Item = Result<(Bytes, Bytes), StoreError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            // Of equal keys the first, which is the newest.
-            let newest = self
-                .layers
-                .iter()
-                .filter_map(Rows::peek)
-                .min_by(|a, b| a.key().cmp(b.key()))
-                .cloned();
-            let Some(row) = newest else {
-                return self.take_stored();
-            };
-            match &self.next {
-                Some(Err(_)) => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] < *row.key() => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
-                _ => {}
-            }
-            let alike =
-                |rows: &&mut Rows| rows.peek().is_some_and(|other| other.key() == row.key());
-            self.layers.iter_mut().filter(alike).for_each(Rows::advance);
-            if let Some(value) = row.value() {
-                return Some(Ok((row.key_bytes(), value)));
-            }
-        }
-    }
-}
-
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<I> {
-    fn take_stored(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
-        std::mem::replace(&mut self.next, self.stored.next())
-    }
-}
-
-/// [`Merged`] from the end.
-struct MergedBack<I> {
-    layers: Vec<RowsBack>,
-    next: Option<Result<(Bytes, Bytes), StoreError>>,
-    stored: I,
-}
-
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for MergedBack<I> {
-    type Item = Result<(Bytes, Bytes), StoreError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            // Of equal keys the last is taken for the greatest: so the newest layer is asked last.
-            let heads = self.layers.iter().rev().filter_map(RowsBack::peek);
-            let newest = heads.max_by(|a, b| a.key().cmp(b.key())).cloned();
-            let Some(row) = newest else {
-                return self.take_stored();
-            };
-            match &self.next {
-                Some(Err(_)) => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] > *row.key() => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
-                _ => {}
-            }
-            let alike =
-                |rows: &&mut RowsBack| rows.peek().is_some_and(|other| other.key() == row.key());
-            self.layers
-                .iter_mut()
-                .filter(alike)
-                .for_each(RowsBack::advance);
-            if let Some(value) = row.value() {
-                return Some(Ok((row.key_bytes(), value)));
-            }
-        }
-    }
-}
-
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
-    fn take_stored(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
-        std::mem::replace(&mut self.next, self.stored.next())
     }
 }
 

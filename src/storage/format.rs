@@ -6,15 +6,17 @@
 //! MARK        the durable mark: magic, version, length, value, xxh3 of all that
 //! journal/    segments: what was written and is not in tables yet
 //! rows/       sorted tables
+//! blobs/      large values
 //! backups/    copies of what a node held, by name
 //! ```
 //!
 //! Other files may lie beside these, before the first start and after: a configuration, a log, what a Redis left. They are
 //! never touched.
 //!
-//! A directory is made in this order: `LOCK`, `FORMAT.new`, `rows/`, `journal/`, and at last `FORMAT.new` renamed to
+//! A directory is made in this order: `LOCK`, `FORMAT.new`, `rows/`, `blobs/`, `journal/`, and at last `FORMAT.new` renamed to
 //! `FORMAT`. So a directory without `FORMAT` holds nothing worth keeping and a crash while making one is repaired by
-//! making it again. Format 1 is refused. In format 2 every space had one tree; such a directory is
+//! making it again. Format 1 is refused. In format 2 every space had one tree, and before 4 there were no pages, blobs
+//! or staged batches; such a directory is
 //! raised by renaming a new `FORMAT` over the old one when all else is done, before anything is written into the write-ahead log.
 //! Every file is replaced by writing a new one, syncing it, renaming it and syncing the directory.
 
@@ -28,11 +30,11 @@ use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::StoreError;
+use super::{Space, StoreError};
 use crate::base::codec::Reader;
 
 /// The format that this program writes. A change of anything on disk that an older program would misread raises it.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
 
 /// The oldest format that this program migrates.
 const OLDEST_FORMAT: u32 = 2;
@@ -44,11 +46,14 @@ const MARK: &str = "MARK";
 const MARK_NEW: &str = "MARK.new";
 const ROWS: &str = "rows";
 const WAL: &str = "journal";
+const BLOBS: &str = "blobs";
+/// The first format with pages and blobs.
+const PAGES_FORMAT: u32 = 4;
 /// Where backups lie, if the directory has any.
 pub const BACKUPS: &str = "backups";
 /// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted:
 /// with any of these it is damaged, or belongs to another program that uses the same names.
-const MADE_LATER: [&str; 3] = [ROWS, WAL, MARK];
+const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
 
 /// Where Redis saves its data.
 const LEFT_BY_REDIS: [&str; 3] = ["dump.rdb", "appendonlydir", "appendonly.aof"];
@@ -230,6 +235,21 @@ impl DataDir {
         sync_dir(&self.path).map_err(OpenError::io(&self.path))
     }
 
+    /// Whether the directory has had a space since it was finished.
+    pub fn has_space(&self, space: Space) -> bool {
+        !self.fresh && (space != Space::Pages || self.version >= PAGES_FORMAT)
+    }
+
+    /// Makes the directory of blobs if there is none, and answers its path. Tools that copy files may leave out an empty one.
+    pub fn make_blobs(&self) -> Result<PathBuf, OpenError> {
+        let blobs = self.path.join(BLOBS);
+        if !exists(&blobs)? {
+            fs::create_dir(&blobs).map_err(OpenError::io(&blobs))?;
+            sync_dir(&self.path).map_err(OpenError::io(&self.path))?;
+        }
+        Ok(blobs)
+    }
+
     /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
@@ -280,6 +300,7 @@ impl DataDir {
     fn begin(&self) -> Result<(), OpenError> {
         remove_dir(&self.rows())?;
         remove_dir(&self.wal())?;
+        remove_dir(&self.path.join(BLOBS))?;
         for name in [MARK, MARK_NEW] {
             remove_file(&self.path.join(name))?;
         }

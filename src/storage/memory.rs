@@ -5,14 +5,15 @@
 //! be done to it from outside while others hold it: fail its writes, rot a row, wipe it, put back an older disk.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
 use super::{
-    Batch, Change, Durability, Fingerprint, Space, Store, StoreError, StoreUsage, Visitor,
+    Batch, BlobWriter, Blobs, Change, Durability, Fingerprint, Space, Store, StoreError,
+    StoreUsage, Visitor,
 };
 
 /// A [`Store`] in memory into which tests can inject disk faults.
@@ -22,12 +23,24 @@ pub struct MemoryStore {
     rows: RwLock<Arc<Rows>>,
     disk: Mutex<Disk>,
     faults: RwLock<Faults>,
+    blobs: MemoryBlobs,
 }
 
-/// What a disk looked like once: rows and mark.
+/// Finished blobs. They and their removal survive a power cut at once.
+#[derive(Debug, Clone, Default)]
+struct MemoryBlobs(Arc<Mutex<BTreeMap<u64, Bytes>>>);
+
+struct MemoryBlobWriter {
+    blobs: MemoryBlobs,
+    id: u64,
+    bytes: Vec<u8>,
+}
+
+/// What a disk looked like once: rows, blobs and mark.
 #[derive(Debug, Clone, Default)]
 pub struct DiskImage {
     rows: Rows,
+    blobs: BTreeMap<u64, Bytes>,
     mark: Option<Bytes>,
 }
 
@@ -118,6 +131,7 @@ impl MemoryStore {
         let mark = self.disk.lock().mark.clone();
         DiskImage {
             rows: Rows::clone(&self.rows.read()),
+            blobs: self.blobs.0.lock().clone(),
             mark,
         }
     }
@@ -131,8 +145,8 @@ impl MemoryStore {
             self.disk.lock().mark.clone()
         };
         self.put_back(DiskImage {
-            rows: snapshot.rows.clone(),
             mark,
+            ..snapshot.clone()
         });
     }
 
@@ -152,6 +166,7 @@ impl MemoryStore {
         disk.tail.clear();
         disk.synced = snapshot.rows.clone();
         disk.mark = snapshot.mark;
+        *self.blobs.0.lock() = snapshot.blobs;
         *self.rows.write() = Arc::new(snapshot.rows);
     }
 
@@ -257,6 +272,10 @@ impl Store for MemoryStore {
         Ok(())
     }
 
+    fn blobs(&self) -> Arc<dyn Blobs> {
+        Arc::new(self.blobs.clone())
+    }
+
     fn sync(&self) -> Result<(), StoreError> {
         self.writable()?;
         self.disk.lock().sync();
@@ -300,6 +319,41 @@ impl Store for MemoryStore {
 
     fn tend(&self) -> Result<(), StoreError> {
         self.writable()
+    }
+}
+
+impl Blobs for MemoryBlobs {
+    fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError> {
+        let (blobs, bytes) = (self.clone(), Vec::with_capacity(len));
+        Ok(Box::new(MemoryBlobWriter { blobs, id, bytes }))
+    }
+
+    fn read(&self, id: u64, range: Range<usize>) -> Result<Bytes, StoreError> {
+        let blobs = self.0.lock();
+        let blob = blobs.get(&id).filter(|blob| range.end <= blob.len());
+        blob.map(|blob| blob.slice(range))
+            .ok_or_else(|| StoreError::Damaged(format!("blob {id:016x} is gone").into()))
+    }
+
+    fn remove(&self, id: u64) -> Result<(), StoreError> {
+        self.0.lock().remove(&id);
+        Ok(())
+    }
+
+    fn list(&self) -> Result<Vec<u64>, StoreError> {
+        Ok(self.0.lock().keys().copied().collect())
+    }
+}
+
+impl BlobWriter for MemoryBlobWriter {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>) -> Result<(), StoreError> {
+        self.blobs.0.lock().insert(self.id, self.bytes.into());
+        Ok(())
     }
 }
 

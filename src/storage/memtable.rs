@@ -51,7 +51,7 @@ pub(super) struct Memtable {
 }
 
 /// The rows of one space.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Index {
     groups: Branch<Group>,
     rows: usize,
@@ -153,6 +153,13 @@ impl Memtable {
     pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Rows {
         self.index(space)
             .map_or_else(Rows::default, |index| index.range(from, to))
+    }
+
+    /// The rows of one space as they are now, whatever is written later.
+    pub fn copy_of(&self, space: Space) -> Memtable {
+        let mut copy = Memtable::default();
+        copy.spaces[space as usize] = self.spaces[space as usize].clone();
+        copy
     }
 
     /// How many rows it has of a space.

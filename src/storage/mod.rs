@@ -21,6 +21,7 @@
 //! [`is ready`](Store::is_ready), and a point read, may be done by a thread that serves sockets; nothing else.
 
 pub mod backup;
+mod blobs;
 pub mod committer;
 pub mod disk;
 mod disk_options;
@@ -31,6 +32,7 @@ mod memtable;
 mod notes;
 pub mod room;
 mod segment;
+mod staged;
 #[cfg(test)]
 mod suite;
 mod tables;
@@ -38,17 +40,20 @@ pub mod tree;
 mod waiters;
 mod wal;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use blobs::{BlobWriter, Blobs};
 pub use committer::{Committer, SyncPolicy, Ticket};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
 pub use format::{Fingerprint, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;
+pub use staged::Staged;
 pub use tree::HashTree;
 
 use crate::base::limits::MAX_ROW_KEY_BYTES;
@@ -68,11 +73,19 @@ pub enum Space {
     Hints = 2,
     /// The node's own affairs: identity, members, layouts.
     Node = 3,
+    /// The bytes of large values.
+    Pages = 4,
 }
 
 impl Space {
     /// Every space, in order of its number.
-    pub const ALL: [Space; 4] = [Space::Data, Space::Clocks, Space::Hints, Space::Node];
+    pub const ALL: [Space; 5] = [
+        Space::Data,
+        Space::Clocks,
+        Space::Hints,
+        Space::Node,
+        Space::Pages,
+    ];
 
     /// The space's name on disk.
     pub fn name(self) -> &'static str {
@@ -81,6 +94,7 @@ impl Space {
             Space::Clocks => "clocks",
             Space::Hints => "hints",
             Space::Node => "node",
+            Space::Pages => "pages",
         }
     }
 }
@@ -158,6 +172,9 @@ pub enum StoreError {
     /// The value is longer than 4 GiB. Nothing was written; the store is well.
     #[error("a row of {0} bytes is too long")]
     ValueTooLong(usize),
+    /// A blob or a staged batch could not be written. Nothing is stored of it; the store is well.
+    #[error("{0}")]
+    NoRoom(Arc<str>),
     /// A write or sync failed. Whether that batch is there will be known after reopening; until then every write fails
     /// at once and reads go on.
     #[error("the store takes no more writes: {0}")]
@@ -252,6 +269,35 @@ pub trait Store: Send + Sync + 'static {
     /// Writes a batch. A change that [`Change::check`] refuses means that nothing was written.
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
 
+    /// All rows of a space as they are now, for reading them in any order. What it holds on to stays on disk until it is
+    /// dropped.
+    fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
+        let rows = self.range(space, b"", b"", usize::MAX)?;
+        Ok(Arc::new(rows.into_iter().collect::<BTreeMap<_, _>>()))
+    }
+
+    /// Does in the caller's thread all that takes long of writing a large batch, without holding up other writers.
+    fn stage(&self, batch: Batch) -> Result<Staged, StoreError> {
+        batch.iter().try_for_each(Change::check)?;
+        Ok(Staged(staged::Stage::Plain(batch)))
+    }
+
+    /// Writes what this store has staged and then `batch`, together or not at all.
+    fn write_staged(
+        &self,
+        staged: Staged,
+        batch: Batch,
+        durability: Durability,
+    ) -> Result<(), StoreError> {
+        match staged.0 {
+            staged::Stage::Plain(first) => self.write([first, batch].concat(), durability),
+            staged::Stage::File(_) => Err(StoreError::Failed("staged elsewhere".into())),
+        }
+    }
+
+    /// Where bytes are kept that are too many for a row.
+    fn blobs(&self) -> Arc<dyn Blobs>;
+
     /// Whether a buffered write would be taken in at once, without waiting for room: then it may be done by a thread that
     /// serves others.
     fn is_ready(&self) -> bool {
@@ -283,6 +329,27 @@ pub trait Store: Send + Sync + 'static {
     /// Housekeeping off the way of reads and writes, to be called every second or so, also on an idle node. Reports a
     /// failure that happened in the background.
     fn tend(&self) -> Result<(), StoreError>;
+}
+
+/// The rows of one space at one moment.
+pub trait Frozen: Send + Sync {
+    /// One row.
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
+
+    /// The rows of `[from, to)` in key order.
+    fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+}
+
+impl Frozen for BTreeMap<Bytes, Bytes> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(BTreeMap::get(self, key).cloned())
+    }
+
+    fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let rows = BTreeMap::range(self, Bytes::copy_from_slice(from)..);
+        let rows = rows.take_while(|(key, _)| key[..] < *to);
+        Ok(rows.map(|(key, raw)| (key.clone(), raw.clone())).collect())
+    }
 }
 
 /// Rows in order, read when they are asked for.

@@ -92,6 +92,61 @@ pub(super) struct Moment {
     cuts: Arc<Cuts>,
 }
 
+/// One space of the tables at one moment.
+pub(super) struct FrozenTables {
+    moment: Moment,
+    trees: [Keyspace; 2],
+    space: Space,
+}
+
+impl Moment {
+    fn rows(
+        &self,
+        trees: [&Keyspace; 2],
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+        let [before, behind] = self.cuts.parts(space, from, to).map(|part| {
+            let (tree, from, to) = part?;
+            let bounds = bounds(from, to)?;
+            Some(self.snapshot.range::<&[u8], _>(trees[tree], bounds))
+        });
+        let rows = before
+            .into_iter()
+            .flatten()
+            .chain(behind.into_iter().flatten());
+        let pair = |row: ::fjall::Guard| {
+            row.into_inner()
+                .map(|(key, value)| (key.into(), value.into()))
+        };
+        rows.map(move |row| pair(row).map_err(unreadable))
+            .filter(|row| match row {
+                Ok((key, _)) => *key != RESERVED_KEY[..],
+                Err(_) => true,
+            })
+    }
+}
+
+impl FrozenTables {
+    /// One row.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let tree = &self.trees[self.moment.cuts.tree_of(self.space, key)];
+        let value = self.moment.snapshot.get(tree, key).map_err(unreadable)?;
+        Ok(value.map(Bytes::from))
+    }
+
+    /// Rows of `[from, to)`, in order.
+    pub fn rows(
+        &self,
+        from: &[u8],
+        to: &[u8],
+    ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
+        self.moment
+            .rows(self.trees.each_ref(), self.space, from, to)
+    }
+}
+
 impl Tables {
     /// Opens the tables of a data directory, or makes them if it is fresh.
     pub fn open(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
@@ -127,28 +182,18 @@ impl Tables {
         from: &[u8],
         to: &[u8],
     ) -> impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let [before, behind] = moment.cuts.parts(space, from, to).map(|part| {
-            let (tree, from, to) = part?;
-            let bounds = bounds(from, to)?;
-            Some(
-                moment
-                    .snapshot
-                    .range::<&[u8], _>(self.tree(space, tree), bounds),
-            )
-        });
-        let rows = before
-            .into_iter()
-            .flatten()
-            .chain(behind.into_iter().flatten());
-        let pair = |row: ::fjall::Guard| {
-            row.into_inner()
-                .map(|(key, value)| (key.into(), value.into()))
-        };
-        rows.map(move |row| pair(row).map_err(unreadable))
-            .filter(|row| match row {
-                Ok((key, _)) => *key != RESERVED_KEY[..],
-                Err(_) => true,
-            })
+        moment.rows([0, 1].map(|tree| self.tree(space, tree)), space, from, to)
+    }
+
+    /// One space as it is now.
+    pub fn freeze(&self, space: Space) -> FrozenTables {
+        let moment = self.snapshot();
+        let trees = [0, 1].map(|tree| self.tree(space, tree).clone());
+        FrozenTables {
+            moment,
+            trees,
+            space,
+        }
     }
 
     /// Takes in all rows of a memtable, durably: first those, then the marker that says so.
@@ -159,7 +204,7 @@ impl Tables {
             return Err("moving rows has failed".into());
         }
         catch_unwind(AssertUnwindSafe(|| {
-            for space in [Space::Data, Space::Hints, Space::Node] {
+            for space in [Space::Pages, Space::Data, Space::Hints, Space::Node] {
                 let replaced =
                     self.replaced_by(space, memtable.range(space, b"", b""), memtable.rows(space));
                 self.stale[space as usize].fetch_add(replaced, Ordering::Relaxed);
@@ -391,7 +436,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         .map_err(failed)?;
     if let Some(lost) = Space::ALL
         .iter()
-        .find(|s| !dir.is_fresh() && !db.keyspace_exists(s.name()))
+        .find(|s| dir.has_space(**s) && !db.keyspace_exists(s.name()))
     {
         return Err(OpenError::damaged(
             dir.path(),
@@ -407,6 +452,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         open(Space::Clocks)?,
         open(Space::Hints)?,
         open(Space::Node)?,
+        open(Space::Pages)?,
     ];
     let tables = Tables {
         db,

@@ -39,6 +39,7 @@ use super::Change;
 use super::format::{OpenError, sync_dir};
 use super::memtable::Memtable;
 use super::segment::{self, Frame, HEADER_BYTES, Header};
+use super::staged;
 use crate::metrics;
 
 /// Frames are built in blocks of this size; a larger frame gets one of its own.
@@ -93,6 +94,8 @@ pub(super) struct Sealed {
     pub memtable: Arc<Memtable>,
     /// Its bytes on disk.
     pub bytes: u64,
+    /// The staged file that it begins with.
+    pub staged: Option<u64>,
 }
 
 impl Wal {
@@ -224,6 +227,17 @@ impl Wal {
         Ok(())
     }
 
+    /// Counts a staged file towards the segment that is being written.
+    pub fn count_staged(&self, writer: &mut Writer, bytes: u64) {
+        writer.len = writer.len.saturating_add(bytes);
+        self.len.store(writer.len, Ordering::Relaxed);
+    }
+
+    /// The directory of the segments.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     /// Deletes a segment that the tables have.
     pub fn remove(&self, number: u64) -> io::Result<()> {
         fs::remove_file(path_of(&self.dir, number))
@@ -234,6 +248,11 @@ impl Writer {
     /// Bytes in the segment that is being written.
     pub fn len(&self) -> u64 {
         self.len
+    }
+
+    /// Whether the segment that is being written has no frame yet.
+    pub fn is_empty(&self) -> bool {
+        self.len == HEADER_BYTES as u64
     }
 
     /// Whether a spare segment lies ready.
@@ -340,7 +359,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
     let segments = find_segments(dir, marker, &mut recovered)?;
     let mut gap = None;
     for (segment, found) in segments.iter().enumerate() {
-        let (memtable, at) = replay(found, &mut recovered.last).map_err(|error| {
+        let (sealed, at) = replay(dir, found, &mut recovered.last).map_err(|error| {
             damaged(
                 dir,
                 format!(
@@ -352,15 +371,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
         if at == HEADER_BYTES {
             recovered.obsolete.push(found.path.clone());
         } else {
-            let marker = Marker {
-                segment: found.header.number,
-                sequence: recovered.last,
-            };
-            recovered.sealed.push(Sealed {
-                marker,
-                memtable: Arc::new(memtable),
-                bytes: at as u64,
-            });
+            recovered.sealed.push(sealed);
         }
         if at < found.raw.len() {
             gap = Some(Gap {
@@ -387,6 +398,9 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
             .map_err(OpenError::io(&found.path))?;
     }
     sync_dir(dir).map_err(OpenError::io(dir))?;
+    let committed: Vec<u64> = recovered.sealed.iter().filter_map(|it| it.staged).collect();
+    let unnamed = staged::others(dir, &committed).map_err(OpenError::io(dir))?;
+    recovered.obsolete.extend(unnamed);
     Ok(recovered)
 }
 
@@ -426,21 +440,37 @@ fn find_segments(
 }
 
 /// Takes in the frames that follow `last`, and answers where they end.
-fn replay(
-    found: &Found,
-    last: &mut u64,
-) -> Result<(Memtable, usize), crate::base::codec::DecodeError> {
+fn replay(dir: &Path, found: &Found, last: &mut u64) -> io::Result<(Sealed, usize)> {
     let mut memtable = Memtable::default();
     let mut at = HEADER_BYTES;
+    let (mut staged, mut staged_bytes) = (None, Ok(0));
     while let Some(frame) = segment::frame_at(&found.raw, at, found.header.salt) {
         if frame.sequence != last.saturating_add(1) {
             break;
         }
-        segment::read_rows(&frame.rows, |space, row| memtable.put(space, row))?;
+        segment::read_rows(&frame.rows, |space, row| {
+            match staged::mentioned(space, &row) {
+                Some(number) => {
+                    staged = Some(number);
+                    staged_bytes = staged::replay(dir, number, &mut memtable);
+                }
+                None => memtable.put(space, row),
+            }
+        })
+        .map_err(io::Error::other)?;
         *last = frame.sequence;
         at = at.saturating_add(frame.len);
     }
-    Ok((memtable, at))
+    let sealed = Sealed {
+        marker: Marker {
+            segment: found.header.number,
+            sequence: *last,
+        },
+        memtable: Arc::new(memtable),
+        bytes: at as u64 + staged_bytes?,
+        staged,
+    };
+    Ok((sealed, at))
 }
 
 /// Whether what follows a gap may go; if it is more than a torn tail, with a notice.

@@ -598,7 +598,10 @@ fn winner(cell: &Cell) -> Option<&Value> {
 
 fn base(cell: &Cell) -> i128 {
     winner(cell).map_or(0, |value| {
-        std::str::from_utf8(&value.data).unwrap().parse().unwrap()
+        std::str::from_utf8(value.data.whole())
+            .unwrap()
+            .parse()
+            .unwrap()
     })
 }
 

@@ -235,7 +235,7 @@ fn carry_on(
     let value = match old {
         None => Value::plain(data("").into()),
         Some((version, value)) => Value {
-            data: data(std::str::from_utf8(&value.data).unwrap()).into(),
+            data: bytes::Bytes::from(data(std::str::from_utf8(value.data.whole()).unwrap())).into(),
             generation: Some(generation(version, value)),
             ..value.clone()
         },
@@ -268,7 +268,7 @@ fn expire(
                 me,
                 Payload::Value(Value {
                     deadline,
-                    ..Value::plain(data)
+                    ..Value::plain(data.whole().clone())
                 }),
                 cell.dots().collect(),
                 stamp,
@@ -298,7 +298,7 @@ fn read(cell: &Cell, rule: Rule) -> Reading {
         Rule::Apart | Rule::ApartAlways => of_key(&expiries(cell).cloned().collect::<Vec<_>>()),
     };
     Some((
-        String::from_utf8(value.data.to_vec()).unwrap(),
+        String::from_utf8(value.data.whole().to_vec()).unwrap(),
         deadline.ms(),
     ))
 }

@@ -43,10 +43,6 @@ fn sizes(machine: &Machine) -> (u64, u64) {
 #[test]
 fn a_large_sorted_set_that_is_made_again_keeps_the_member_that_its_deletion_had_not_seen() {
     let [coordinator, owner] = [1, 2].map(Machine::new);
-    for machine in [&coordinator, &owner] {
-        // The row cache is slow with more uncommitted rows than it has room for.
-        machine.replica.set_cache_bytes(1 << 30);
-    }
     let (_, filled) = coordinator.run(|draft| add(draft, 0..MEMBERS)).unwrap();
     owner.apply(&filled.unwrap()).unwrap();
     let (_, unseen) = owner.run(|draft| add(draft, MEMBERS..MEMBERS + 1)).unwrap();

@@ -502,6 +502,7 @@ fn open_as(store: &Arc<MemoryStore>, fresh: u64, returning: bool) -> Replica {
         fresh_actor: ActorId(fresh),
         returning,
         max_skew_ms: 500,
+        text_sizes: Default::default(),
         sync: SyncPolicy::EverySec,
     };
     Replica::open(store.clone(), options).unwrap()

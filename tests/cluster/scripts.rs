@@ -263,6 +263,23 @@ fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
     }
 }
 
+/// A long reply can be read only once, and the standby is told all replies.
+#[test]
+fn a_script_of_several_partitions_gets_long_replies_whole() {
+    const LENGTHS: &str = "redis.call('SET', KEYS[3], 1) \
+                           return {#redis.call('LRANGE', KEYS[1], 0, -1), #redis.call('GET', KEYS[2])}";
+    let cluster = Cluster::of(3, &[]);
+    let mut wire = cluster.nodes[0].wire();
+    wire.call(&[&["RPUSH", "list"][..], &["x"; 5_000]].concat());
+    wire.call(&["SETRANGE", "string", "1999999", "x"]);
+    for node in &cluster.nodes {
+        let lengths = node
+            .wire()
+            .call(&["EVAL", LENGTHS, "3", "list", "string", "third"]);
+        assert_eq!(lengths.items(), [Value::Int(5_000), Value::Int(2_000_000)]);
+    }
+}
+
 /// Has each node run a script in turn, which `stop` stops in the middle, and waits until another one has finished it. Then
 /// `resume` has the node go on. What the script writes depends on what it has read of its own keys, so another node can only
 /// go on where this one was. Answers how many of its writes were done twice.

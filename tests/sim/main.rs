@@ -25,6 +25,7 @@ mod families;
 mod handoff;
 mod handover;
 mod idempotency;
+mod large;
 mod layouts;
 mod links;
 mod members;

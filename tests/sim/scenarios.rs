@@ -58,6 +58,7 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
         contended: false,
         old: Vec::new(),
         page: 128 << 10,
+        text_sizes: Default::default(),
         operators: Operators::default(),
     }
 }

@@ -1,12 +1,14 @@
 //! Integers of any width within a string: BITFIELD. Their first bit is the highest, they begin at any bit.
 
-use bytes::BytesMut;
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-use super::{grow, offset};
+use super::offset;
 use crate::base::num::parse_i64;
+use crate::causality::Text;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
-use crate::model::{Draft, View};
+use crate::model::{Draft, Fault, ReadText, View};
 use crate::resp::Reply;
 
 const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
@@ -152,9 +154,17 @@ impl Step {
         Ok(steps)
     }
 
-    /// How long a string must be to hold the integer, in bytes.
-    fn needs(&self) -> usize {
-        (self.at + u64::from(self.width.bits)).div_ceil(8) as usize
+    /// The bytes that the integer reaches into.
+    fn bytes(&self) -> Range<usize> {
+        (self.at / 8) as usize..(self.at + u64::from(self.width.bits)).div_ceil(8) as usize
+    }
+
+    /// This step on those bytes alone.
+    fn within_bytes(self) -> Step {
+        Step {
+            at: self.at % 8,
+            ..self
+        }
     }
 
     fn read(&self, text: &[u8]) -> i128 {
@@ -220,23 +230,16 @@ fn number(number: i128) -> Reply {
 
 pub(super) fn bitfield(call: &Call, draft: &mut Draft) -> Answer {
     let (key, steps) = (call.arg(1), Step::parse_all(call.cursor(2))?);
-    let old = draft.text(key)?;
-    let needs = steps
-        .iter()
-        .filter(|step| step.deed != Deed::Get)
-        .map(Step::needs)
-        .max();
-    let Some(needs) = needs else {
-        return Ok(read_all(&steps, &old.unwrap_or_default()));
-    };
-    let mut text = BytesMut::from(old.as_deref().unwrap_or_default());
-    grow(&mut text, needs);
-    let replies: Vec<Reply> = steps.iter().map(|step| step.run(&mut text)).collect();
+    let old = draft.string(key)?.unwrap_or_default();
+    let (replies, changed) = run_all(&steps, draft, &old)?;
     // What is as it was makes no new version.
-    if old.as_deref() != Some(&text[..]) {
-        draft.amend(key, text.freeze())?;
+    if !changed.is_empty() {
+        let writes = changed
+            .into_iter()
+            .map(|(at, byte)| (at, vec![byte].into()));
+        draft.write_into(key, &writes.collect::<Vec<_>>())?;
     }
-    Ok(Reply::Array(replies))
+    Ok(replies)
 }
 
 pub(super) fn bitfield_ro(call: &Call, view: &mut View) -> Answer {
@@ -244,14 +247,32 @@ pub(super) fn bitfield_ro(call: &Call, view: &mut View) -> Answer {
     if steps.iter().any(|step| step.deed != Deed::Get) {
         return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
     }
-    Ok(read_all(
-        &steps,
-        &view.text(call.arg(1))?.unwrap_or_default(),
-    ))
+    let text = view.string(call.arg(1))?.unwrap_or_default();
+    Ok(run_all(&steps, view, &text)?.0)
 }
 
-fn read_all(steps: &[Step], text: &[u8]) -> Reply {
-    Reply::array(steps.iter().map(|step| number(step.read(text))))
+/// The replies of steps, and the bytes that they change or add. Reads only the bytes that they reach into.
+fn run_all(
+    steps: &[Step],
+    reader: &mut impl ReadText,
+    text: &Text,
+) -> Result<(Reply, BTreeMap<usize, u8>), Fault> {
+    let (mut replies, mut written) = (Vec::new(), BTreeMap::new());
+    for step in steps {
+        let old = reader.read_part(text, step.bytes())?;
+        let old = |at: usize| old.get(at - step.bytes().start).copied();
+        let byte = |at| written.get(&at).copied().or(old(at)).unwrap_or(0);
+        let mut bytes: Vec<u8> = step.bytes().map(byte).collect();
+        replies.push(step.within_bytes().run(&mut bytes));
+        for (at, byte) in step.bytes().zip(bytes).filter(|_| step.deed != Deed::Get) {
+            if old(at) == Some(byte) {
+                written.remove(&at);
+            } else {
+                written.insert(at, byte);
+            }
+        }
+    }
+    Ok((Reply::Array(replies), written))
 }
 
 #[cfg(test)]

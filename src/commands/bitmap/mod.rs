@@ -6,7 +6,10 @@
 mod field;
 mod range;
 
-use bytes::{Bytes, BytesMut};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
 
 use self::range::{Span, Unit};
 use super::core::across::Steps;
@@ -16,8 +19,11 @@ use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
+use crate::causality::Text;
 use crate::causality::expiry::Deadline;
-use crate::model::{Draft, Fault, Ttl, View};
+use crate::causality::text::TextSource;
+use crate::model::text::{load_open, parts_of};
+use crate::model::{Draft, ReadText, Ttl, View};
 use crate::resp::Reply;
 
 /// Every command of the family.
@@ -26,7 +32,7 @@ pub const TABLE: &[Spec] = &[
         .doc(
             "Sets or clears a bit of a string, padding it with zeros up to there.",
             "2.2.0",
-            "O(N), N the length",
+            "O(1)",
         )
         .arity(4)
         .flags(Flags::DENYOOM)
@@ -141,55 +147,51 @@ fn setbit(call: &Call, draft: &mut Draft) -> Answer {
         _ => return Err(BAD_BIT.into()),
     };
     let key = call.arg(1);
-    let old = draft.text(key)?;
-    let (byte, mask) = place(at);
-    let was = old
-        .as_ref()
-        .and_then(|text| text.get(byte))
-        .map(|byte| byte & mask != 0);
+    let old = draft.string(key)?.unwrap_or_default();
+    let (at, mask) = place(at);
+    let byte = draft.read_part(&old, at..at + 1)?.first().copied();
+    let was = byte.map(|byte| byte & mask != 0);
     // A bit that is as it is to be makes no new version, unless the string has yet to grow to it.
     if was != Some(set) {
-        let mut text = BytesMut::from(&old.unwrap_or_default()[..]);
-        grow(&mut text, byte + 1);
-        if let Some(byte) = text.get_mut(byte) {
-            *byte = if set { *byte | mask } else { *byte & !mask };
-        }
-        draft.amend(key, text.freeze())?;
+        let byte = byte.unwrap_or(0);
+        let byte = if set { byte | mask } else { byte & !mask };
+        draft.write_into(key, &[(at, vec![byte].into())])?;
     }
     Ok(Reply::Int(was.unwrap_or(false).into()))
 }
 
-/// Pads a string with zeros until it has so many bytes.
-fn grow(text: &mut BytesMut, bytes: usize) {
-    text.resize(text.len().max(bytes), 0);
-}
-
 fn getbit(call: &Call, view: &mut View) -> Answer {
-    let (byte, mask) = place(offset(call.arg(2), 1)?);
-    let text = view.text(call.arg(1))?.unwrap_or_default();
-    Ok(Reply::Int(
-        text.get(byte).is_some_and(|byte| byte & mask != 0).into(),
-    ))
+    let (at, mask) = place(offset(call.arg(2), 1)?);
+    let text = view.string(call.arg(1))?.unwrap_or_default();
+    let byte = view.read_part(&text, at..at + 1)?.first().copied();
+    Ok(Reply::Int(byte.is_some_and(|byte| byte & mask != 0).into()))
 }
 
 fn bitcount(call: &Call, view: &mut View) -> Answer {
-    let Some(text) = view.text(call.arg(1))? else {
+    let Some(text) = view.string(call.arg(1))? else {
         return Ok(Reply::Int(0));
     };
     let mut args = call.cursor(2);
     let span = match args.rest() {
-        [] => Span::whole(&text),
+        [] => Span::whole(text.len()),
         [_, _] | [_, _, _] => {
             let (start, end) = (args.expect_int()?, args.expect_int()?);
             // Looked at before the word that follows, as Redis does.
             if start < 0 && end < 0 && start > end {
                 return Ok(Reply::Int(0));
             }
-            Span::of(&text, start, Some(end), unit(&mut args)?)
+            Span::of(text.len(), start, Some(end), unit(&mut args)?)
         }
         _ => return Err(SYNTAX.into()),
     };
-    Ok(Reply::Int(span.map_or(0, |span| span.count(&text)) as i64))
+    let Some(span) = span else {
+        return Ok(Reply::Int(0));
+    };
+    let mut count = 0;
+    for part in parts_of(span.bytes(), view.source().text_sizes().part) {
+        count += span.count(part.start, &view.read_part(&text, part)?);
+    }
+    Ok(Reply::Int(count as i64))
 }
 
 /// What positions are counted in: bytes, unless told otherwise.
@@ -212,7 +214,7 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
         _ => return Err("ERR The bit argument must be 1 or 0.".into()),
     };
     // What is not there is an endless row of zeros.
-    let Some(text) = view.text(call.arg(1))? else {
+    let Some(text) = view.string(call.arg(1))? else {
         return Ok(Reply::Int(if set { -1 } else { 0 }));
     };
     let args = call.cursor(3).rest();
@@ -228,13 +230,17 @@ fn bitpos(call: &Call, view: &mut View) -> Answer {
     let end = args.next_arg();
     let unit = unit(&mut args)?;
     let end = end.map(|end| super::core::call::int(end)).transpose()?;
-    let Some(span) = Span::of(&text, start, end, unit) else {
+    let Some(span) = Span::of(text.len(), start, end, unit) else {
         return Ok(Reply::Int(-1));
     };
-    let found = span.find(&text, set).map(|at| at as i64);
+    for part in parts_of(span.bytes(), view.source().text_sizes().part) {
+        if let Some(found) = span.find(part.start, &view.read_part(&text, part)?, set) {
+            return Ok(Reply::Int(found as i64));
+        }
+    }
     // Zeros go on behind a string of ones, unless the client named its end.
     let behind = (!set && end.is_none()).then_some(text.len() as i64 * 8);
-    Ok(Reply::Int(found.or(behind).unwrap_or(-1)))
+    Ok(Reply::Int(behind.unwrap_or(-1)))
 }
 
 /// A bitwise operation.
@@ -272,14 +278,16 @@ impl Operation {
             out.iter_mut().for_each(|byte| *byte = !*byte);
         }
         for text in texts.iter().skip(1) {
-            let padded = text.iter().copied().chain(std::iter::repeat(0));
-            out.iter_mut()
-                .zip(padded)
-                .for_each(|(byte, other)| match self {
-                    Self::And => *byte &= other,
-                    Self::Or => *byte |= other,
-                    Self::Xor | Self::Not => *byte ^= other,
-                });
+            let (shared, rest) = out.split_at_mut(text.len());
+            let pairs = shared.iter_mut().zip(text);
+            match self {
+                Self::And => {
+                    pairs.for_each(|(byte, other)| *byte &= other);
+                    rest.fill(0);
+                }
+                Self::Or => pairs.for_each(|(byte, other)| *byte |= other),
+                Self::Xor | Self::Not => pairs.for_each(|(byte, other)| *byte ^= other),
+            }
         }
         out
     }
@@ -299,19 +307,40 @@ pub fn operation(call: &Call) -> Result<Operation, CommandError> {
 
 fn bitop(call: &Call, draft: &mut Draft) -> Answer {
     let operation = operation(call)?;
-    let texts = call
-        .cursor(3)
-        .rest()
-        .iter()
-        .map(|key| Ok(draft.text(key)?.unwrap_or_default()));
-    let out = operation.of(&texts.collect::<Result<Vec<_>, Fault>>()?);
+    let mut texts = Vec::new();
+    for key in call.cursor(3).rest() {
+        let text = draft.string(key)?.unwrap_or_default();
+        texts.push(draft.open_text(&text)?);
+    }
+    let mut out = Text::open(Arc::new(Combined { operation, texts }));
     let (key, len) = (call.arg(2), out.len());
+    if len < draft.source().text_sizes().blob {
+        out = load_open(&out)?.into();
+    }
     if out.is_empty() {
         draft.remove(key)?;
     } else {
-        draft.set(key, out.into(), Ttl::Set(Deadline::Never))?;
+        draft.set_text(key, out, Ttl::Set(Deadline::Never))?;
     }
     Ok(Reply::Int(len as i64))
+}
+
+/// What an operation makes of open texts, computed a part at a time while it is stored.
+struct Combined {
+    operation: Operation,
+    texts: Vec<Text>,
+}
+
+impl TextSource for Combined {
+    fn size(&self) -> usize {
+        self.texts.iter().map(Text::len).max().unwrap_or(0)
+    }
+
+    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+        let parts = self.texts.iter().map(|text| text.read(range.clone()));
+        let parts = parts.collect::<Result<Vec<_>, _>>()?;
+        Ok(self.operation.of(&parts).into())
+    }
 }
 
 fn access_of_bitfield(args: &[Bytes]) -> &'static [&'static str] {

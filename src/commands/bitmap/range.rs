@@ -1,6 +1,8 @@
 //! Runs of bits within a string, given by their ends as Redis takes them: both included, negative ones counted from the
 //! end, in bytes or in bits.
 
+use std::ops::Range;
+
 /// What positions are counted in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unit {
@@ -16,16 +18,16 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// All bits of `text`, if it has any.
-    pub(super) fn whole(text: &[u8]) -> Option<Span> {
-        let after = text.len() as u64 * 8;
+    /// All bits of so many bytes, if there are any.
+    pub(super) fn whole(len: usize) -> Option<Span> {
+        let after = len as u64 * 8;
         (after > 0).then_some(Span { first: 0, after })
     }
 
-    /// The bits of `text` from `start` to `end`, to its last one where there is no `end`; none if that is none.
-    pub(super) fn of(text: &[u8], start: i64, end: Option<i64>, unit: Unit) -> Option<Span> {
+    /// The bits of `len` bytes from `start` to `end`, to its last one where there is no `end`; none if that is none.
+    pub(super) fn of(len: usize, start: i64, end: Option<i64>, unit: Unit) -> Option<Span> {
         let bits = if unit == Unit::Byte { 8 } else { 1 };
-        let len = text.len() as i64 * 8 / bits;
+        let len = len as i64 * 8 / bits;
         let from_front = |at: i64| {
             if at < 0 {
                 at.saturating_add(len).max(0)
@@ -41,29 +43,37 @@ impl Span {
         })
     }
 
-    /// How many of its bits are set.
-    pub(super) fn count(self, text: &[u8]) -> u64 {
-        self.bytes(text)
-            .map(|(_, byte, mask)| u64::from((byte & mask).count_ones()))
-            .sum()
+    /// The bytes that it reaches into.
+    pub(super) fn bytes(self) -> Range<usize> {
+        (self.first / 8) as usize..self.after.div_ceil(8) as usize
     }
 
-    /// Its first bit that is set, or clear.
-    pub(super) fn find(self, text: &[u8], set: bool) -> Option<u64> {
+    /// How many of its bits are set in `part`, which are some of its bytes from `from` on.
+    pub(super) fn count(self, from: usize, part: &[u8]) -> u64 {
+        let (words, rest) = part.as_chunks::<8>();
+        let words = words.iter().map(|word| u64::from_ne_bytes(*word));
+        let all = words.chain(rest.iter().map(|byte| u64::from(*byte)));
+        let all: u64 = all.map(|word| u64::from(word.count_ones())).sum();
+        // Only the first and the last byte can have bits that are not meant.
+        let ends = (0..part.len()).step_by(part.len().saturating_sub(1).max(1));
+        let unmeant = |at: usize| (part[at] & !self.mask((from + at) as u64)).count_ones();
+        let unmeant: u32 = ends.map(unmeant).sum();
+        all - u64::from(unmeant)
+    }
+
+    /// The first of its bits in such a part that is set, or clear.
+    pub(super) fn find(self, from: usize, part: &[u8], set: bool) -> Option<u64> {
         let wanted = |byte: u8, mask: u8| if set { byte & mask } else { !byte & mask };
-        self.bytes(text)
+        let skipped = part.iter().position(|byte| wanted(*byte, 0xff) != 0)?;
+        self.masked(from + skipped, &part[skipped..])
             .map(|(at, byte, mask)| (at, wanted(byte, mask)))
             .find(|(_, wanted)| *wanted != 0)
             .map(|(at, wanted)| at * 8 + u64::from(wanted.leading_zeros()))
     }
 
-    /// Its bytes: where each stands, what it is, and which of its bits are meant.
-    fn bytes(self, text: &[u8]) -> impl Iterator<Item = (u64, u8, u8)> {
-        let (from, to) = (self.first / 8, self.after.div_ceil(8));
-        let bytes = text.get(from as usize..to as usize).unwrap_or_default();
-        (from..)
-            .zip(bytes.iter().copied())
-            .map(move |(at, byte)| (at, byte, self.mask(at)))
+    /// The bytes of a part: where each stands, what it is, and which of its bits are meant.
+    fn masked(self, from: usize, part: &[u8]) -> impl Iterator<Item = (u64, u8, u8)> {
+        (0..part.len()).map(move |at| ((from + at) as u64, part[at], self.mask((from + at) as u64)))
     }
 
     /// Which bits of the byte `at` belong to it.
@@ -96,13 +106,13 @@ mod tests {
                 .filter(|bit| inside(*bit))
                 .map(|bit| (bit as u64, text[bit as usize / 8] & (0x80 >> (bit % 8)) != 0))
                 .collect();
-            let span = Span::of(&text, start, end, unit);
+            let span = Span::of(text.len(), start, end, unit);
             prop_assert_eq!(span.is_some(), !bits.is_empty());
             if let Some(span) = span {
-                prop_assert_eq!(span.count(&text), bits.iter().filter(|(_, set)| *set).count() as u64);
+                prop_assert_eq!(span.count(span.bytes().start, &text[span.bytes()]), bits.iter().filter(|(_, set)| *set).count() as u64);
                 for wanted in [true, false] {
                     let first = bits.iter().find(|(_, set)| *set == wanted).map(|(at, _)| *at);
-                    prop_assert_eq!(span.find(&text, wanted), first);
+                    prop_assert_eq!(span.find(span.bytes().start, &text[span.bytes()], wanted), first);
                 }
             }
         }
@@ -110,8 +120,8 @@ mod tests {
         #[test]
         fn the_ends_of_the_numbers_do_not_overflow(text: Vec<u8>, start: i64, end: i64) {
             for unit in [Unit::Byte, Unit::Bit] {
-                if let Some(span) = Span::of(&text, start, Some(end), unit) {
-                    prop_assert!(span.count(&text) <= text.len() as u64 * 8);
+                if let Some(span) = Span::of(text.len(), start, Some(end), unit) {
+                    prop_assert!(span.count(span.bytes().start, &text[span.bytes()]) <= text.len() as u64 * 8);
                 }
             }
         }

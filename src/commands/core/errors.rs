@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::call::Call;
 use super::handling::Mark;
 use super::spec::Spec;
+use crate::base::budget::NO_MEMORY;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
 
@@ -50,6 +51,7 @@ impl From<Fault> for CommandError {
                 "ERR the names of a key and of an element of it are too long together".into()
             }
             Fault::Busy(told) => told.into(),
+            Fault::NoMemory => NO_MEMORY.into(),
             fault => CommandError::Fault(fault),
         }
     }

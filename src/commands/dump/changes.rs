@@ -107,7 +107,7 @@ impl Changes {
             let cell = view.row(row)?;
             match (held.kind, Visible::of(cell.versions(), now)) {
                 (Kind::Hash, Some(field)) => {
-                    self.command(&[b"HSET", key, &member, &field.text()]);
+                    self.command(&[b"HSET", key, &member, field.text().whole()]);
                     self.expire_field(key, &member, expiry_of(&field, now));
                 }
                 (Kind::Hash, None) => self.command(&[b"HDEL", key, &member]),

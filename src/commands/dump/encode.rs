@@ -9,6 +9,7 @@ use crate::causality::Cell;
 use crate::causality::expiry::of_whole;
 use crate::commands::elements::piece;
 use crate::commands::stream::StreamEncoder;
+use crate::model::ReadText;
 use crate::model::look::{PAGE, seen};
 use crate::model::name::member_of;
 use crate::model::{Element, Fault, HeldKind, Look, RowKey, View, Visible};
@@ -57,7 +58,7 @@ impl KeyEncoder {
         }
     }
 
-    /// Adds the next row, from which the caller has removed the versions that clears hide.
+    /// Adds the next row, whose texts are whole, and from which the caller has removed the versions that clears hide.
     pub fn add(&mut self, row: &Bytes, cell: Arc<Cell>) -> Result<(), Fault> {
         let tag = RowKey::split(row)
             .map(|(tag, _)| tag)
@@ -112,7 +113,12 @@ impl KeyEncoder {
                 collection.finish(self.now, self.version),
                 of_whole(self.head.versions()),
             ),
-            None => text.map(|text| ((EncodedValue::string(text.text()), 0), text.deadline()))?,
+            None => text.map(|text| {
+                (
+                    (EncodedValue::string(text.text().whole().clone()), 0),
+                    text.deadline(),
+                )
+            })?,
         };
         // What is visible in spite of a past deadline was written after it, and stays.
         let expires_ms = deadline.ms().filter(|ms| *ms >= self.now);
@@ -153,13 +159,13 @@ impl Collection {
                 continue;
             };
             match self.kind {
-                Kind::List => self.writer.element(&visible.text()),
+                Kind::List => self.writer.element(visible.text().whole()),
                 Kind::Zset => self
                     .writer
                     .scored(&member_of(&element.name), visible.score()),
                 Kind::Hash => self.writer.field(
                     &member_of(&element.name),
-                    &visible.text(),
+                    visible.text().whole(),
                     expiry_of(&visible, now),
                 ),
                 _ => self.writer.element(&member_of(&element.name)),
@@ -211,7 +217,8 @@ pub fn encode_key(
     };
     let head = view.head_row(key);
     let mut encoder = KeyEncoder::new(view.now(), version);
-    encoder.add(&head, view.cell(key)?)?;
+    let cell = view.cell(key)?;
+    encoder.add(&head, view.load_cell(cell)?)?;
     let tags: &[Tag] = match kind {
         Kind::Text => &[],
         Kind::Stream => &[kind.tag(), Tag::STREAM_SIDE],

@@ -31,6 +31,7 @@ use crate::causality::context::Context;
 use crate::causality::counter::share_of;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
+use crate::model::ReadText;
 use crate::model::score::{of_value, to_value};
 use crate::model::{Draft, Fault, Look, RowKey, View, Visible};
 use crate::resp::Reply;
@@ -131,6 +132,7 @@ fn get(call: &Call, view: &mut View) -> Answer {
         return Ok(Reply::map(shown(context, &cell, view.now(), of.kind)));
     }
     let (cell, parts) = (view.cell(key)?, view.holds(key)?.parts);
+    let cell = view.load_cell(cell)?;
     let kinds = parts.iter().map(|held| {
         let count = ("count", Reply::Int(signed(held.count)));
         Reply::map([("kind", Reply::bulk_static(held.kind.name())), count])
@@ -150,9 +152,9 @@ fn shown(context: String, cell: &Cell, now: u64, kind: Kind) -> [(&'static str, 
         ("context", Reply::bulk(context)),
         (
             "value",
-            visible
-                .as_ref()
-                .map_or(Reply::Nil, |visible| value_of(kind, visible.text())),
+            visible.as_ref().map_or(Reply::Nil, |visible| {
+                value_of(kind, visible.text().whole().clone())
+            }),
         ),
         (
             "siblings",
@@ -262,7 +264,7 @@ fn siblings(visible: &Visible, kind: Kind) -> Reply {
 
 fn sibling(visible: &Visible, version: &Version, value: &Value, kind: Kind) -> Reply {
     let expires = visible.deadline_of(version, value).ms().map_or(-1, signed);
-    let said = [("value", value_of(kind, value.data.clone()))];
+    let said = [("value", value_of(kind, value.data.whole().clone()))];
     let ends = [("expires", Reply::Int(expires))];
     Reply::map(said.into_iter().chain(named(version)).chain(ends))
 }

@@ -1,10 +1,9 @@
 //! OBJECT: how Redis would keep a value. Nothing is kept that way here; the answers are what a client of Redis expects
 //! of a value that was written whole.
 
-use bytes::Bytes;
-
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
+use crate::causality::Text;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::elements::piece;
@@ -37,7 +36,7 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
 
 fn encoding_of_text(call: &Call, view: &mut View) -> Answer {
     of_text(call, view, |text| {
-        Reply::bulk_static(match parse_i64(text) {
+        Reply::bulk_static(match parse_i64(text.whole()) {
             Some(_) => "int",
             None if text.len() <= EMBEDDED => "embstr",
             None => "raw",
@@ -49,7 +48,7 @@ pub(in crate::commands) fn refcount(call: &Call, view: &mut View) -> Answer {
     if !matches!(view.kind(call.arg(2))?, None | Some(Kind::Text)) {
         return Ok(Reply::Int(1));
     }
-    of_text(call, view, |text| match parse_i64(text) {
+    of_text(call, view, |text| match parse_i64(text.whole()) {
         Some(0..SHARED_INTEGERS) => Reply::Int(i32::MAX.into()),
         _ => Reply::Int(1),
     })
@@ -102,8 +101,8 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-fn of_text(call: &Call, view: &mut View, answer: impl Fn(&Bytes) -> Reply) -> Answer {
+fn of_text(call: &Call, view: &mut View, answer: impl Fn(&Text) -> Reply) -> Answer {
     Ok(view
-        .text(call.arg(2))?
+        .string(call.arg(2))?
         .map_or(Reply::Nil, |text| answer(&text)))
 }

@@ -16,6 +16,7 @@ use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use crate::causality::Cell;
+use crate::model::ReadText;
 use crate::model::{Draft, Ttl, View, Visible};
 use crate::resp::Reply;
 
@@ -101,9 +102,9 @@ fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
     let Some(visible) = Visible::of(cell.versions(), now) else {
         return Ok(None);
     };
-    let mut registers = Registers::decode(&visible.text())?;
+    let mut registers = Registers::decode(visible.text().whole())?;
     for (_, value) in visible.values() {
-        if let Ok(other) = Registers::decode(&value.data) {
+        if let Ok(other) = Registers::decode(value.data.whole()) {
             registers.merge(&other);
         }
     }
@@ -113,12 +114,13 @@ fn noted(cell: &Cell, now: u64) -> Result<Option<Registers>, CommandError> {
 fn noted_in(draft: &mut Draft, key: &[u8]) -> Result<Option<Registers>, CommandError> {
     let now = draft.now();
     // Another kind of value is refused.
-    draft.text(key)?;
-    noted(&*draft.cell(key)?, now)
+    draft.string(key)?;
+    let cell = draft.cell(key)?;
+    noted(&*draft.load_cell(cell)?, now)
 }
 
 fn put(draft: &mut Draft, key: &[u8], registers: &Registers) -> Result<(), CommandError> {
-    Ok(draft.set(key, registers.encode(SPARSE_BYTES).into(), Ttl::Keep)?)
+    Ok(draft.set(key, Bytes::from(registers.encode(SPARSE_BYTES)), Ttl::Keep)?)
 }
 
 fn pfadd(call: &Call, draft: &mut Draft) -> Answer {
@@ -150,7 +152,8 @@ fn noted_in_all<'a>(
     for key in keys {
         let now = view.now();
         view.text(key)?;
-        if let Some(registers) = noted(&*view.cell(key)?, now)? {
+        let cell = view.cell(key)?;
+        if let Some(registers) = noted(&*view.load_cell(cell)?, now)? {
             all.merge(&registers);
         }
     }

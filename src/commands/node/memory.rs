@@ -75,11 +75,14 @@ fn usage(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// Bytes of a key's head row as it is stored.
+/// Bytes of a key's head row as it is stored, and of its pages.
 pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, CommandError> {
     let mut stored = BytesMut::new();
-    view.cell(key)?.put(&mut stored);
-    Ok(stored.len().saturating_add(RowKey::head(Db(0), key).len()))
+    let cell = view.cell(key)?;
+    cell.put(&mut stored);
+    let paged = cell.texts().filter(|text| text.large().is_some());
+    let paged: usize = paged.map(|text| text.len()).sum();
+    Ok((stored.len() + paged).saturating_add(RowKey::head(Db(0), key).len()))
 }
 
 fn purge(_: &Call, _: &Session, host: &dyn Host) -> Answer {

@@ -659,7 +659,7 @@ pub(super) fn sides_of<T>(
         return Ok(Sides::new());
     };
     let sides = visible.values().map(|(version, value)| {
-        let said = read(&mut Reader::new(value.data.clone()));
+        let said = read(&mut Reader::new(value.data.whole().clone()));
         said.map(|said| (version.dot.actor, said))
             .map_err(|error| Fault::Store(format!("a row of a stream: {error}")))
     });
@@ -704,7 +704,7 @@ pub fn shown_by(
         .flat_map(Visible::values)
         .filter(|(version, _)| by(version.dot.actor));
     let entries: SmallVec<[Reply; 1]> = values
-        .map(|(_, value)| Reply::array([id.reply(), Reply::Array(fields(&value.data))]))
+        .map(|(_, value)| Reply::array([id.reply(), Reply::Array(fields(value.data.whole()))]))
         .collect();
     entries.into_iter()
 }

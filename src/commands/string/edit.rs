@@ -1,7 +1,8 @@
 //! Parts of strings: STRLEN, GETRANGE, SETRANGE and APPEND.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use std::ops::Range;
 
+use super::{kept, reply_with};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, TOO_LONG};
@@ -9,22 +10,24 @@ use crate::model::{Draft, View};
 use crate::resp::Reply;
 
 pub(super) fn strlen(call: &Call, view: &mut View) -> Answer {
-    Ok(length(view.text(call.arg(1))?.map_or(0, |text| text.len())))
+    Ok(length(
+        view.string(call.arg(1))?.map_or(0, |text| text.len()),
+    ))
 }
 
 pub(super) fn getrange(call: &Call, view: &mut View) -> Answer {
     let (start, end) = (call.int(2)?, call.int(3)?);
-    let text = view.text(call.arg(1))?.unwrap_or_default();
-    Ok(Reply::Bulk(slice(&text, start, end)))
+    let text = view.string(call.arg(1))?.unwrap_or_default();
+    reply_with(view, &text, span(text.len(), start, end))
 }
 
 /// Bytes `start` to `end`, both included; negative ones count from the end, and what lies outside is left out.
-fn slice(text: &Bytes, start: i64, end: i64) -> Bytes {
+fn span(len: usize, start: i64, end: i64) -> Range<usize> {
     // Both before the first byte would otherwise become the first byte.
     if start < 0 && end < 0 && start > end {
-        return Bytes::new();
+        return 0..0;
     }
-    let len = text.len() as i64;
+    let len = len as i64;
     let from_front = |at: i64| {
         if at < 0 {
             at.saturating_add(len).max(0)
@@ -35,39 +38,28 @@ fn slice(text: &Bytes, start: i64, end: i64) -> Bytes {
     let start = from_front(start);
     let after = from_front(end).saturating_add(1).min(len);
     match (usize::try_from(start), usize::try_from(after)) {
-        (Ok(start), Ok(after)) if start < after => text.slice(start..after),
-        _ => Bytes::new(),
+        (Ok(start), Ok(after)) if start < after => start..after,
+        _ => 0..0,
     }
 }
 
 pub(super) fn append(call: &Call, draft: &mut Draft) -> Answer {
     let (key, added) = (call.arg(1), call.arg(2));
-    let old = draft.text(key)?.unwrap_or_default();
-    let len = allowed_length(old.len(), added.len())?;
-    let mut text = BytesMut::with_capacity(len);
-    text.put_slice(&old);
-    text.put_slice(added);
-    draft.amend(key, text.freeze())?;
-    Ok(length(len))
+    let old = draft.string(key)?.map_or(0, |text| text.len());
+    allowed_length(old, added.len())?;
+    Ok(length(draft.write_into(key, &[(old, kept(added))])?))
 }
 
 pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
     let (key, value) = (call.arg(1), call.arg(3));
     let offset = usize::try_from(call.int(2)?).map_err(|_| "ERR offset is out of range")?;
-    let old = draft.text(key)?.unwrap_or_default();
+    let old = draft.string(key)?.unwrap_or_default();
     // Nothing to write: not even an absent key comes into being.
     if value.is_empty() {
         return Ok(length(old.len()));
     }
-    let end = allowed_length(offset, value.len())?;
-    let mut text = BytesMut::with_capacity(end.max(old.len()));
-    text.put_slice(old.get(..offset).unwrap_or(&old));
-    text.resize(offset, 0);
-    text.put_slice(value);
-    text.put_slice(old.get(end..).unwrap_or_default());
-    let len = text.len();
-    draft.amend(key, text.freeze())?;
-    Ok(length(len))
+    allowed_length(offset, value.len())?;
+    Ok(length(draft.write_into(key, &[(offset, kept(value))])?))
 }
 
 fn allowed_length(have: usize, more: usize) -> Result<usize, CommandError> {
@@ -96,12 +88,12 @@ mod tests {
                 .filter(|at| !reversed && place(start) <= *at && *at <= place(end))
                 .map(|at| text[at as usize])
                 .collect();
-            prop_assert_eq!(slice(&text.into(), start, end), walk);
+            prop_assert_eq!(&text[span(text.len(), start, end)], walk);
         }
 
         #[test]
         fn the_ends_of_the_numbers_do_not_overflow(text: Vec<u8>, start: i64, end: i64) {
-            slice(&text.into(), start, end);
+            prop_assert!(span(text.len(), start, end).end <= text.len());
         }
     }
 }

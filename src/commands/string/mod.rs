@@ -7,6 +7,8 @@ mod edit;
 mod lcs;
 mod set;
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::core::across::Steps;
@@ -16,9 +18,12 @@ use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, Keys, Spec};
 use super::core::syntax::ArgumentKind;
 use crate::base::num::add_decimal;
+use crate::causality::Text;
 use crate::causality::expiry::Deadline;
+use crate::model::ReadText;
+use crate::model::text::parts_of;
 use crate::model::{Draft, Fault, Ttl, View};
-use crate::resp::Reply;
+use crate::resp::{Long, Reply, ReplyShape};
 
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
@@ -186,7 +191,23 @@ const fn write(
 }
 
 fn get(call: &Call, view: &mut View) -> Answer {
-    Ok(Reply::bulk_or_nil(view.text(call.arg(1))?))
+    match view.string(call.arg(1))? {
+        None => Ok(Reply::Nil),
+        Some(Text::Whole(bytes)) => Ok(Reply::Bulk(bytes)),
+        Some(large) => reply_with(view, &large, 0..large.len()),
+    }
+}
+
+/// A range of a text as a reply. A large one is read while it is written, as the text was at this moment.
+fn reply_with(view: &mut View, text: &Text, range: Range<usize>) -> Answer {
+    let sizes = view.source().text_sizes();
+    if text.large().is_none() || range.len() <= sizes.message {
+        return Ok(Reply::Bulk(view.read_text(text, range)?));
+    }
+    let (len, open) = (range.len() as u64, view.open_text(text)?);
+    let pieces = parts_of(range, sizes.part)
+        .map(move |part| open.read(part).map_or_else(Reply::error, Reply::Bulk));
+    Ok(Reply::Long(Long::new(ReplyShape::Bulk, len, pieces)))
 }
 
 fn mget(call: &Call, view: &mut View) -> Answer {

@@ -91,7 +91,7 @@ impl Draft<'_> {
             let new = edit.visible().is_none();
             match ttl {
                 Ttl::Set(deadline) if is_ordered && !new => edit.set_in_place(data, deadline),
-                _ => edit.set(data, ttl),
+                _ => edit.set(data.into(), ttl),
             }
             new
         })
@@ -105,7 +105,7 @@ impl Draft<'_> {
         name: &[u8],
         data: Bytes,
     ) -> Result<(), Fault> {
-        self.change(key, kind.tag(), name, |edit| edit.amend(data))
+        self.change(key, kind.tag(), name, |edit| edit.amend(data.into()))
     }
 
     /// Removes an element; says whether it was there. A key that is left with nothing is absent, and owes its deadline
@@ -163,7 +163,7 @@ impl Draft<'_> {
         data: Bytes,
     ) -> Result<(), Fault> {
         self.change(key, tag, name, |edit| {
-            edit.set(data, Ttl::Set(Deadline::Never))
+            edit.set(data.into(), Ttl::Set(Deadline::Never))
         })
     }
 

@@ -121,28 +121,29 @@ impl Look for Draft<'_> {
 
     fn row(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         self.looked = true;
-        if let Some(at) = self.place_of(row) {
-            return Ok(self.rows[at].cell.clone());
-        }
-        if self.is_cleared(row) {
-            Ok(Arc::default())
-        } else {
-            self.row_source.head(row)
-        }
+        let cell = match self.place_of(row) {
+            Some(at) => self.rows[at].cell.clone(),
+            None => self.load(row)?,
+        };
+        self.load_element(row, cell)
     }
 
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         self.looked = true;
-        let (stored, next) = if self.is_cleared(from) {
+        let (mut stored, next) = if self.is_cleared(from) {
             (Vec::new(), None)
         } else {
             self.row_source.range(from, to, limit)?
         };
+        self.load_elements(&mut stored)?;
         if self.is_as_stored(from) {
             return Ok((stored, next));
         }
         let mut rows: BTreeMap<Bytes, Arc<Cell>> = stored.into_iter().collect();
-        rows.extend(self.own_between(from, next.as_ref().unwrap_or(to)));
+        for (row, cell) in self.own_between(from, next.as_ref().unwrap_or(to)) {
+            let cell = self.load_element(&row, cell)?;
+            rows.insert(row, cell);
+        }
         Ok((
             rows.into_iter()
                 .filter(|(_, cell)| !cell.is_empty())
@@ -153,16 +154,20 @@ impl Look for Draft<'_> {
 
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
         self.looked = true;
-        let (stored, next) = if self.is_cleared(from) {
+        let (mut stored, next) = if self.is_cleared(from) {
             (Vec::new(), None)
         } else {
             self.row_source.range_back(from, to, limit)?
         };
+        self.load_elements(&mut stored)?;
         if self.is_as_stored(from) {
             return Ok((stored, next));
         }
         let mut rows: BTreeMap<Bytes, Arc<Cell>> = stored.into_iter().collect();
-        rows.extend(self.own_between(next.as_ref().unwrap_or(from), to));
+        for (row, cell) in self.own_between(next.as_ref().unwrap_or(from), to) {
+            let cell = self.load_element(&row, cell)?;
+            rows.insert(row, cell);
+        }
         Ok((
             rows.into_iter()
                 .rev()
@@ -179,11 +184,12 @@ impl Look for Draft<'_> {
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         self.looked = true;
         let stored = !self.is_cleared(kin) && self.is_as_stored(kin);
-        if stored {
-            self.row_source.outermost(kin, last)
-        } else {
-            Ok(None)
+        if !stored {
+            return Ok(None);
         }
+        let mut found = self.row_source.outermost(kin, last)?;
+        self.load_elements(found.as_mut_slice())?;
+        Ok(found)
     }
 
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {

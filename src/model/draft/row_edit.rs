@@ -7,7 +7,7 @@ impl Edit<'_> {
         Visible::of(self.row.cell.versions(), self.context.moment.now)
     }
 
-    pub(super) fn set(&mut self, data: Bytes, ttl: Ttl) {
+    pub(super) fn set(&mut self, data: Text, ttl: Ttl) {
         let (deadline, generation, keeps_expiry) = match ttl {
             Ttl::Set(deadline) => (deadline, None, false),
             Ttl::Keep => self.time_to_carry(),
@@ -35,7 +35,7 @@ impl Edit<'_> {
         let next = Dot::new(self.context.actor, self.context.counter + 1);
         let generation = order::generation_in_place(&self.row.cell, next);
         let value = Value {
-            data,
+            data: data.into(),
             deadline: deadline.ms(),
             generation,
             seen: self.replace(|_| true),
@@ -43,7 +43,7 @@ impl Edit<'_> {
         self.write_until(deadline, Payload::Value(value));
     }
 
-    pub(super) fn amend(&mut self, data: Bytes) {
+    pub(super) fn amend(&mut self, data: Text) {
         let Some((winner, mut stamp)) = self.winner_among_siblings() else {
             return self.set(data, Ttl::Keep);
         };
@@ -115,7 +115,7 @@ impl Edit<'_> {
         // The winner is written last: of equal stamps the higher dot wins.
         for (data, deadline) in image.siblings.iter().chain([&image.winner]) {
             let value = Value {
-                data: data.clone(),
+                data: data.clone().into(),
                 deadline: deadline.ms(),
                 generation: None,
                 seen: seen.clone(),
@@ -129,7 +129,7 @@ impl Edit<'_> {
         self.supersede_named(context);
         let seen = self.still_needed(context.seen.clone());
         let value = Value {
-            data,
+            data: data.into(),
             deadline: deadline.ms(),
             generation: None,
             seen,

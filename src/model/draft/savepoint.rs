@@ -2,6 +2,7 @@
 //! has changed can be told apart from what those before it had.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,8 +10,12 @@ use smallvec::SmallVec;
 
 use super::collections::{Collections, facts_of};
 use super::{Draft, Row};
+use crate::base::budget::Budget;
 use crate::base::kind::Tag;
+use crate::causality::Text;
+use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment};
+use crate::model::TextSizes;
 use crate::model::look::{Look, RowPage, has_ended};
 use crate::model::row::RowKey;
 use crate::model::view::{Fault, RowSource, View};
@@ -204,6 +209,22 @@ impl RowSource for Draft<'_> {
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         Look::row_at_rank(self, kin, rank)
+    }
+
+    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.row_source.read_pages(paged, range)
+    }
+
+    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+        self.row_source.open_pages(paged)
+    }
+
+    fn text_sizes(&self) -> TextSizes {
+        self.row_source.text_sizes()
+    }
+
+    fn budget(&self) -> Option<Arc<Budget>> {
+        self.row_source.budget()
     }
 
     fn clock(&self) -> Clock {

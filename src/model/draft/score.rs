@@ -15,7 +15,7 @@ impl Draft<'_> {
         self.change(key, Kind::Zset.tag(), name, |edit| {
             let now = edit.visible().map(|visible| visible.score());
             if let Some(score) = decide(now) {
-                edit.set(to_value(score), Ttl::Set(Deadline::Never));
+                edit.set(to_value(score).into(), Ttl::Set(Deadline::Never));
             }
             now
         })

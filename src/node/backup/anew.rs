@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
-use super::frame::Frame;
+use super::frame::{Frame, Gathered};
 use super::{Backups, Site, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
@@ -46,6 +46,7 @@ struct Files {
 /// One file of a backup.
 struct FileOf {
     source: Source,
+    gathered: Gathered,
     /// Rows that were read and not taken yet.
     rows: VecDeque<(Bytes, Cell)>,
     /// What its node knew of the region that all files are in; none if that was nothing.
@@ -209,9 +210,9 @@ impl Backups {
                     number,
                     place,
                 };
-                Frame::decode(frame)
-                    .map(Some)
-                    .map_err(|error| error.to_string())
+                let frame = Frame::decode(frame).and_then(|frame| file.gathered.complete(frame));
+                let frame = frame.map_err(|error| error.to_string())?;
+                Ok(Some(frame.unwrap_or(Frame::Part(Bytes::new()))))
             }
         }
     }
@@ -323,6 +324,7 @@ impl FileOf {
     fn new(source: Source) -> FileOf {
         FileOf {
             source,
+            gathered: Gathered::default(),
             rows: VecDeque::new(),
             known: None,
             ahead: None,
@@ -357,6 +359,7 @@ impl FileOf {
                 }
                 Some(Frame::Region(next, known)) => self.ahead = Some((next, known)),
                 Some(Frame::Rows(rows)) => self.rows = rows.into(),
+                Some(Frame::Part(_)) => {}
             }
         }
         Ok(())

@@ -6,10 +6,12 @@ use bytes::{BufMut, Bytes};
 
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, Region};
-use crate::causality::{Cell, Clock};
+use crate::causality::text::{LargeText, Loan};
+use crate::causality::{Cell, Clock, Text};
 use crate::model::Fault;
 use crate::model::delta::{put_region, read_region};
-use crate::replica::{LeafRows, Snapshot};
+use crate::model::text::parts_of;
+use crate::replica::{CopiedRows, LeafRows, Snapshot};
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, damage};
 
@@ -27,14 +29,17 @@ pub(super) enum Frame {
     Region(Region, Snapshot),
     /// Rows of the region that began last.
     Rows(LeafRows),
+    /// The next bytes of the large texts of the next rows. There they stand as loans, in the same order.
+    Part(Bytes),
 }
 
 const ORIGIN: u8 = 0;
 const REGION: u8 = 1;
 const ROWS: u8 = 2;
+const PART: u8 = 3;
 
 /// The next rows, about a page of them; none at the end.
-pub(super) fn page_of(
+fn page_of(
     rows: &mut (dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send),
 ) -> Result<LeafRows, Fault> {
     let mut page = LeafRows::new();
@@ -46,7 +51,7 @@ pub(super) fn page_of(
         let data: usize = cell
             .versions()
             .iter()
-            .map(|version| 32 + version.payload.data_len())
+            .map(|version| 32 + version.payload.text().map_or(0, Text::len))
             .sum();
         bytes += row.len() + data;
         page.push((row, cell));
@@ -54,14 +59,68 @@ pub(super) fn page_of(
     Ok(page)
 }
 
+/// The frames of a region's rows, made when they are asked for.
+pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Frame, Fault>> + Send {
+    let pages = std::iter::from_fn(move || {
+        Some(page_of(&mut rows)).filter(|page| !page.as_ref().is_ok_and(Vec::is_empty))
+    });
+    pages.flat_map(|mut page| {
+        let texts = page
+            .iter_mut()
+            .flatten()
+            .flat_map(|(_, cell)| cell.texts_mut());
+        let large = texts.filter(|text| text.large().is_some()).map(|text| {
+            let loan = Loan {
+                number: 0,
+                len: text.len(),
+            };
+            std::mem::replace(text, LargeText::Lent(loan).into())
+        });
+        let parts = large.collect::<Vec<_>>().into_iter().flat_map(|text| {
+            let parts = parts_of(0..text.len(), PAGE_BYTES);
+            parts.map(move |part| text.read(part).map(Frame::Part).map_err(Fault::Store))
+        });
+        parts.chain([page.map(Frame::Rows)])
+    })
+}
+
+/// The parts that were read since the last rows.
+#[derive(Default)]
+pub(super) struct Gathered(Vec<u8>);
+
+impl Gathered {
+    /// Takes in the next frame of a file. Keeps a part; gives rows their large texts back.
+    pub(super) fn complete(&mut self, mut frame: Frame) -> Decoded<Option<Frame>> {
+        match &mut frame {
+            Frame::Part(part) => {
+                self.0.extend_from_slice(part);
+                return Ok(None);
+            }
+            Frame::Rows(rows) => {
+                let mut parts = Reader::new(std::mem::take(&mut self.0).into());
+                let texts = rows.iter_mut().flat_map(|(_, cell)| cell.texts_mut());
+                for text in texts.filter(|text| text.large().is_some()) {
+                    *text = parts.take(text.len())?.into();
+                }
+                parts.finish()?;
+            }
+            _ => {}
+        }
+        Ok(Some(frame))
+    }
+}
+
 impl Frame {
     /// The next frame of a file; `None` at its end.
     pub(super) fn read(reader: &mut BackupReader) -> io::Result<Option<Frame>> {
-        reader
-            .read()?
-            .map(Frame::decode)
-            .transpose()
-            .map_err(|error| damage(&error.to_string()))
+        let mut gathered = Gathered::default();
+        while let Some(raw) = reader.read()? {
+            let frame = Frame::decode(raw).and_then(|frame| gathered.complete(frame));
+            if let Some(frame) = frame.map_err(|error| damage(&error.to_string()))? {
+                return Ok(Some(frame));
+            }
+        }
+        Ok(None)
     }
 
     pub(super) fn encoded(&self) -> Vec<u8> {
@@ -82,6 +141,10 @@ impl Frame {
                 known.clock.put(&mut out);
                 out.put_u8(known.clear.is_some().into());
                 known.clear.iter().for_each(|clear| clear.put(&mut out));
+            }
+            Frame::Part(part) => {
+                out.put_u8(PART);
+                put_bytes(&mut out, part);
             }
             Frame::Rows(rows) => {
                 out.put_u8(ROWS);
@@ -126,6 +189,7 @@ impl Frame {
                     },
                 )
             }
+            PART => Frame::Part(reader.bytes()?),
             ROWS => {
                 let rows =
                     (0..reader.count()?).map(|_| Ok((reader.bytes()?, Cell::read(&mut reader)?)));

@@ -59,6 +59,8 @@ impl Backups {
                     regions.extend(restored.regions.keys().copied());
                     open = Some(restored);
                 }
+                // Reading has put them into their rows.
+                Frame::Part(_) => {}
                 Frame::Rows(rows) => {
                     let restored = open.as_mut().ok_or("rows of no region")?;
                     self.restore_rows(restored, rows).await?;

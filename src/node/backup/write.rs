@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use super::frame::{Frame, page_of};
+use super::frame::{Frame, frames_of};
 use super::{BackupError, Backups, Site};
 use crate::base::id::Db;
 use crate::config::BackupConfig;
@@ -140,25 +140,23 @@ impl Backups {
             });
             let rows;
             (writer, rows) = begin.await?;
-            let Some(mut rows) = rows else { continue };
+            let Some(rows) = rows else { continue };
+            let mut frames = frames_of(rows);
             loop {
                 let step = self.at(site, move |_, _| {
-                    let page = page_of(&mut rows).map_err(io::Error::other)?;
-                    let count = page.len();
-                    let frame = if count > 0 {
-                        Frame::Rows(page).encoded()
-                    } else {
-                        Vec::new()
+                    let Some(frame) = frames.next().transpose().map_err(io::Error::other)? else {
+                        return Ok((writer, frames, None));
                     };
-                    writer
-                        .put(&frame)
-                        .map(|()| (writer, rows, count, frame.len()))
+                    let (count, raw) = match &frame {
+                        Frame::Rows(rows) => (rows.len(), frame.encoded()),
+                        _ => (0, frame.encoded()),
+                    };
+                    writer.put(&raw)?;
+                    Ok((writer, frames, Some((count, raw.len()))))
                 });
-                let (count, bytes);
-                (writer, rows, count, bytes) = step.await?;
-                if count == 0 {
-                    break;
-                }
+                let written;
+                (writer, frames, written) = step.await?;
+                let Some((count, bytes)) = written else { break };
                 self.backup.lock().rows += count as u64;
                 self.core
                     .coordinator

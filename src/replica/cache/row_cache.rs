@@ -19,6 +19,7 @@ mod ranges;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher};
 use std::hint::black_box;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -32,16 +33,20 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 use super::access_stats::AccessStats;
 use super::queue_ends::QueueEnd;
 use super::ranks::LARGE;
+use crate::base::budget::Budget;
 use crate::base::codec::Reader;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::lanes::Lanes;
-use crate::causality::{Cell, Clock, KeySummary, Payload};
+use crate::causality::text::Paged;
+use crate::causality::{Cell, Clock, KeySummary, Payload, Text};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
 use crate::model::look::RowPage;
 use crate::model::view::{CellScroll, KeyUsage};
-use crate::model::{Fault, RowKey, RowSource, TouchedRow, rank, summarize};
+use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
+use crate::replica::long_work::{LongWork, ROW_BYTES};
+use crate::replica::pages::Pages;
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::{Committer, Space, Store, Ticket};
 
@@ -277,7 +282,9 @@ impl RowCache {
             entries
                 .iter()
                 .filter_map(|entry| match &entry.cell.versions().first()?.payload {
-                    Payload::Value(value) => value.data.first().zip(value.data.last()),
+                    Payload::Value(value) => {
+                        value.data.whole().first().zip(value.data.whole().last())
+                    }
                     _ => None,
                 });
         black_box(values.fold(0, |seen, (first, last)| seen ^ first ^ last));
@@ -328,10 +335,17 @@ impl RowCache {
     }
 
     /// The rows of a region: from the cache, else from the store, without what clears hide.
-    pub fn of_region<'a>(&'a self, store: &'a dyn Store, state: &'a RegionState) -> RegionRows<'a> {
+    pub fn of_region<'a>(
+        &'a self,
+        (store, pages): (&'a dyn Store, &'a Pages),
+        state: &'a RegionState,
+        long_work: &'a Arc<LongWork>,
+    ) -> RegionRows<'a> {
         RegionRows {
             cache: self,
             store,
+            pages,
+            long_work,
             state,
         }
     }
@@ -392,11 +406,30 @@ pub fn decode(raw: &[u8]) -> Result<Cell, Fault> {
 pub struct RegionRows<'a> {
     cache: &'a RowCache,
     store: &'a dyn Store,
+    pages: &'a Pages,
     state: &'a RegionState,
+    long_work: &'a Arc<LongWork>,
+}
+
+impl RegionRows<'_> {
+    fn spend(&self, rows: usize) {
+        self.state.effort.spend(rows, self.long_work);
+    }
+
+    fn spent_on(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
+        page.inspect(|(rows, _)| self.spend(rows.len()))
+    }
+}
+
+impl ReadText for RegionRows<'_> {
+    fn source(&mut self) -> &mut dyn RowSource {
+        self
+    }
 }
 
 impl RowSource for RegionRows<'_> {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.spend(1);
         let cell = without_hidden(self.cache.load(self.store, row)?, self.state.clear.as_ref());
         if cell.is_blank() {
             return Ok(cell);
@@ -416,11 +449,13 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.page(QueueEnd::First, from, to, limit)
+        let page = self.page(QueueEnd::First, from, to, limit);
+        self.spent_on(page)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.page(QueueEnd::Last, from, to, limit)
+        let page = self.page(QueueEnd::Last, from, to, limit);
+        self.spent_on(page)
     }
 
     fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
@@ -465,6 +500,23 @@ impl RowSource for RegionRows<'_> {
 
     fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
         self.scrolled(from, to, true)
+    }
+
+    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.spend(1 + range.len() / ROW_BYTES);
+        self.pages.read(paged, range)
+    }
+
+    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+        self.pages.open(paged)
+    }
+
+    fn text_sizes(&self) -> TextSizes {
+        self.pages.sizes()
+    }
+
+    fn budget(&self) -> Option<Arc<Budget>> {
+        Some(self.pages.budget().clone())
     }
 
     fn clock(&self) -> Clock {
@@ -652,10 +704,7 @@ mod tests {
         cache.look_at((0..20_010u64).map(|n| cache.hash(&n.to_be_bytes())));
         for n in 0..20_000u64 {
             let row = Bytes::copy_from_slice(&n.to_be_bytes());
-            assert_eq!(
-                cache.of_region(&store, &RegionState::default()).head(&row),
-                Ok(cell(n))
-            );
+            assert_eq!(cache.load(&store, &row), Ok(cell(n)));
         }
     }
 }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use crate::base::id::Region;
 use crate::model::Fault;
 use crate::replica::clock_notes::cancel_notes;
+use crate::replica::pages::{PageChanges, may_be_paged};
 use crate::replica::region::{RegionState, record_key};
 use crate::replica::{Intake, Replica};
 use crate::storage::{Change, Space, Ticket};
@@ -95,14 +96,23 @@ impl Replica {
             return Ok(None);
         }
         let rows = self.stored_rows(region)?;
+        let mut pages = PageChanges::default();
+        for row in rows
+            .iter()
+            .filter(|row| state.has_pages && may_be_paged(row))
+        {
+            pages.free_all(&*self.row_cache.load(&*self.store, row)?);
+        }
         let after = state.forgotten();
         let record = Change::put(Space::Clocks, record_key(region), after.record());
         let removed = rows
             .iter()
-            .map(|row| Change::remove(Space::Data, row.clone()));
+            .map(|row| Change::remove(Space::Data, row.clone()))
+            .chain(pages.changes());
         let ticket = self
             .intake
             .submit(removed.chain([record]), &cancel_notes(region))?;
+        self.pages.submitted(pages, ticket);
         *state = after;
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.

@@ -2,4 +2,5 @@
 
 pub(super) mod expiry_index;
 pub(super) mod forget;
+pub(super) mod room;
 pub(super) mod sweep;

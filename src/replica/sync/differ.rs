@@ -13,6 +13,7 @@ use super::compare::LeafRows;
 use super::range_digests::KeyRange;
 use crate::base::id::Region;
 use crate::causality::Cell;
+use crate::causality::Text;
 use crate::model::Fault;
 use crate::replica::Replica;
 use crate::replica::region::row_hash;
@@ -94,6 +95,7 @@ impl Replica {
                 break;
             }
         }
+        self.make_rows_sendable(region, &mut found.rows)?;
         // Read last: if rows were being forgotten meanwhile, it waits for that to be over.
         found.incarnation = self.incarnation(region);
         Ok(found)
@@ -121,7 +123,8 @@ pub const ROW_COST: usize = 256;
 
 /// What a row costs on a page, in bytes.
 pub(super) fn cost(row: &[u8], cell: &Cell) -> usize {
-    ROW_COST + row.len() + weight(cell)
+    let large = cell.texts().filter(|text| text.large().is_some());
+    ROW_COST + row.len() + weight(cell) + large.map(Text::len).sum::<usize>()
 }
 
 /// How many rows, and about how many bytes they take.

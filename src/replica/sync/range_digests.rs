@@ -464,6 +464,7 @@ impl Replica {
                 break;
             }
         }
+        self.make_rows_sendable(region, &mut found.rows)?;
         // Read last: if rows were being forgotten meanwhile, it waits for that to be over.
         found.incarnation = self.incarnation(region);
         Ok(found)

@@ -90,15 +90,6 @@ pub fn internal(name: &[u8]) -> Option<&'static Spec> {
         .find(|spec| spec.name.as_bytes() == name)
 }
 
-/// Whether arguments call a script, perhaps in a transaction.
-pub fn may_run_scripts(args: &[Bytes]) -> bool {
-    let named = |specs: &[Spec]| {
-        args.first()
-            .is_some_and(|name| specs.iter().any(|spec| spec.name.as_bytes() == &name[..]))
-    };
-    named(&script::INTERNAL) || named(&transaction::INTERNAL)
-}
-
 /// What was read of a key in one go: all but its collections' rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyOutline {

@@ -254,19 +254,21 @@ impl Coordinator {
         } else if node == me {
             self.page_here(region, token, count, of).await?
         } else {
-            match timeout(
-                self.timeout * 5,
-                self.env.call(
-                    node,
-                    &Request::Scan {
-                        region,
-                        from: token,
-                        count,
-                        of,
-                    },
-                ),
-            )
-            .await
+            match self
+                .within(
+                    Some(region),
+                    self.timeout * 5,
+                    self.env.call(
+                        node,
+                        &Request::Scan {
+                            region,
+                            from: token,
+                            count,
+                            of,
+                        },
+                    ),
+                )
+                .await
             {
                 Ok(Ok(Response::Keys { keys, next })) => (keys, next),
                 _ => return Err(format!("node {node} did not answer a scan")),
@@ -379,7 +381,13 @@ impl Coordinator {
                     if node == self.view.load().me {
                         return self.tally_here(&regions).await.ok();
                     }
-                    match timeout(self.timeout, self.env.call(node, &Request::Tally(regions))).await
+                    match self
+                        .within(
+                            None,
+                            self.timeout,
+                            self.env.call(node, &Request::Tally(regions)),
+                        )
+                        .await
                     {
                         Ok(Ok(Response::Tally(tally))) => Some(tally),
                         _ => None,
@@ -422,7 +430,12 @@ impl Coordinator {
                     }
                     let until_ms = this.until(node, this.timeout * 5, None);
                     let request = Request::Clear { regions, until_ms };
-                    match timeout(this.timeout * (CLEARING + 5), this.env.call(node, &request))
+                    match this
+                        .within(
+                            None,
+                            this.timeout * (CLEARING + 5),
+                            this.env.call(node, &request),
+                        )
                         .await
                     {
                         Ok(Ok(Response::Done)) => Ok(()),
@@ -683,29 +696,11 @@ impl Coordinator {
             let cell = self.replica.cell(region, &row).ok()?;
             return Some(cell.dots().map(|dot| dot.to_string()).collect());
         }
-        match timeout(
-            self.timeout,
-            self.env.call(
-                node,
-                &Request::Row {
-                    region,
-                    row,
-                    dots: Vec::new(),
-                },
-            ),
-        )
-        .await
-        {
-            Ok(Ok(Response::Row(answer))) => Some(
-                answer
-                    .change
-                    .new
-                    .iter()
-                    .map(|version| version.dot.to_string())
-                    .collect(),
-            ),
-            _ => None,
-        }
+        let asking = self.syncs.ask_row(node, region, &row, Vec::new());
+        let mut held = timeout(self.timeout, asking).await.ok()?.ok()?;
+        self.transfers.decline(node, &mut held);
+        let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
+        Some(versions.map(|version| version.dot.to_string()).collect())
     }
 
     async fn wait(

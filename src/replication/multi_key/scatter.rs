@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::{FutureExt, join_all};
+use futures_util::{StreamExt, stream};
+use tokio::task::yield_now;
 
 use crate::base::id::Region;
 use crate::commands::core::spec::{Across, Combine, Flags, Keys};
+use crate::replication::MANY_ARGUMENTS;
 use crate::replication::{Coordinator, Finished, Started, Task, arguments, may_have_been_done};
 use crate::resp::{Arguments, Reply};
 use crate::storage::Ticket;
@@ -51,7 +54,10 @@ impl Coordinator {
             hops,
             ..
         } = task;
-        self.replica.look_at(db, self.keys_of(&task));
+        let is_large = task.args.len() >= MANY_ARGUMENTS;
+        if !is_large {
+            self.replica.look_at(db, self.keys_of(&task));
+        }
         let (parts, places) = parts(task, regions);
         let writes = spec.flags.has(Flags::WRITE);
         let mut split = Split {
@@ -61,17 +67,19 @@ impl Coordinator {
             done: Vec::with_capacity(parts.len()),
             ticket: None,
         };
+        let task = move |args| Task {
+            hops,
+            ..Task::new(spec, args, db, quorum)
+        };
+        if is_large {
+            let parts = parts.into_iter().map(move |(_, args)| task(args));
+            return Started::Later(self.detached(self.clone().run_in_turns(split, parts)));
+        }
         let mut later = Vec::new();
         for (region, args) in parts {
             let part = split.done.len();
             split.done.push(Finished::reply(Reply::Nil));
-            match self.start_in(
-                region,
-                Task {
-                    hops,
-                    ..Task::new(spec, args, db, quorum)
-                },
-            ) {
+            match self.start_in(region, task(args)) {
                 Started::Done(finished) => split.done[part] = finished,
                 Started::Committed(finished, ticket) => {
                     split.done[part] = finished;
@@ -97,7 +105,33 @@ impl Coordinator {
             }
         }))
     }
+
+    /// Runs the parts of a large command a few at a time. All at once, they would wait for each other beyond their time
+    /// limits, and all other commands behind them.
+    async fn run_in_turns(
+        self: Arc<Self>,
+        mut split: Split,
+        parts: impl Iterator<Item = Task> + Send,
+    ) -> Finished {
+        let run = |task| {
+            let this = self.clone();
+            async move {
+                yield_now().await;
+                Box::pin(this.run(task)).await
+            }
+        };
+        split.done = stream::iter(parts)
+            .map(run)
+            .buffered(PARTS_AT_ONCE)
+            .collect()
+            .await;
+        self.env.step_aside();
+        split.finished()
+    }
 }
+
+/// Parts of a large command that run at once.
+const PARTS_AT_ONCE: usize = 2;
 
 /// The arguments of each region's part, and where each key went; `regions` are those of the keys in turn.
 fn parts(mut task: Task, regions: &[Region]) -> (Vec<(Region, Arguments)>, Vec<Place>) {
@@ -106,7 +140,7 @@ fn parts(mut task: Task, regions: &[Region]) -> (Vec<(Region, Arguments)>, Vec<P
         _ => 1,
     };
     let name = task.args.first().cloned().unwrap_or_default();
-    let mut parts: Vec<(Region, Arguments)> = Vec::with_capacity(regions.len());
+    let mut parts: Vec<(Region, Arguments)> = Vec::with_capacity(regions.len().min(256));
     let mut places = Vec::with_capacity(regions.len());
     let mut part_of: BTreeMap<Region, usize> = BTreeMap::new();
     for (at, region) in task
@@ -149,6 +183,13 @@ struct Split {
 
 impl Split {
     fn finish(self) -> Started {
+        match self.ticket {
+            Some(ticket) => Started::Committed(self.finished(), ticket),
+            None => Started::Done(self.finished()),
+        }
+    }
+
+    fn finished(self) -> Finished {
         let wrote = self.done.iter().rev().find_map(|finished| finished.wrote);
         let replies: Vec<Reply> = self
             .done
@@ -157,11 +198,7 @@ impl Split {
             .collect();
         let reply = failure(&replies, self.writes)
             .unwrap_or_else(|| combined(replies, self.combine, &self.places));
-        let finished = Finished { reply, wrote };
-        match self.ticket {
-            Some(ticket) => Started::Committed(finished, ticket),
-            None => Started::Done(finished),
-        }
+        Finished { reply, wrote }
     }
 }
 

@@ -38,7 +38,7 @@ impl Syncs {
                 Next::Ask(key_ranges) => key_ranges,
                 Next::Merge(rows) => {
                     self.core.throttle.take_rows(work, rows.len(), 0).await;
-                    changed.rows += self.merge((region, work), rows, theirs).await?;
+                    changed.rows += self.merge((peer, region, work), rows, theirs).await?;
                     continue;
                 }
                 Next::Done => return Ok(changed),
@@ -60,7 +60,7 @@ impl Syncs {
             self.core.throttle.take_rows(work, rows, bytes + read).await;
             let rows = comparison.hear(found).ok_or(SyncError::Away)?;
             changed += Brought {
-                rows: self.merge((region, work), rows, theirs).await?,
+                rows: self.merge((peer, region, work), rows, theirs).await?,
                 bytes: bytes as u64,
             };
         }

@@ -12,16 +12,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
-use tokio::time::timeout;
 
 use super::throttle::Work;
 use crate::base::id::{NodeId, Partition, Region};
+use crate::causality::Dot;
 use crate::cluster::OUTLOOKS;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
+use crate::replication::transfer::{TransferError, Transfers};
 use crate::replication::write::term::HeldTerms;
 use crate::replication::{CoordinatorCore, GrantedTerm};
 use crate::storage::tree::LEAVES_PER_BRANCH;
@@ -84,20 +85,32 @@ pub enum SyncError {
     Fault(#[from] Fault),
 }
 
+impl From<TransferError> for SyncError {
+    fn from(error: TransferError) -> SyncError {
+        match error {
+            TransferError::Broken => SyncError::Away,
+            TransferError::Fault(fault) => SyncError::Fault(fault),
+        }
+    }
+}
+
 /// The pulling side of anti-entropy.
 pub struct Syncs {
     pub(super) core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
+    transfers: Arc<Transfers>,
 }
 
 impl Syncs {
     pub(in crate::replication) fn new(
         core: &Arc<CoordinatorCore>,
         terms: &Arc<HeldTerms>,
+        transfers: &Arc<Transfers>,
     ) -> Syncs {
         Syncs {
             core: core.clone(),
             terms: terms.clone(),
+            transfers: transfers.clone(),
         }
     }
 
@@ -143,7 +156,7 @@ impl Syncs {
             let enough = self.pull_from_enough(&catching_up, &lacking, &holds).await;
             (enough, holds)
         };
-        match timeout(self.core.timeout * 5, pulling).await {
+        match self.core.within(None, self.core.timeout * 5, pulling).await {
             Ok((true, holds)) => {
                 holds.into_iter().for_each(|(partition, granted_term)| {
                     self.terms.set_authoritative(partition, granted_term.term)
@@ -388,15 +401,13 @@ impl Syncs {
             "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
         );
         for row in &missing {
-            let request = Request::Row {
-                region,
-                row: row.clone(),
-                dots: Vec::new(),
-            };
-            let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
-                return Err(SyncError::Away);
-            };
-            pulling.restore(row, &answer.change.new)?;
+            let mut all = self.ask_row(peer, region, row, Vec::new()).await?;
+            self.transfers
+                .fetch_texts((peer, region), &mut all, true)
+                .await?;
+            for (row, change) in &all.rows {
+                pulling.restore(row, &change.new)?;
+            }
         }
         Err(SyncError::Missed)
     }
@@ -409,20 +420,34 @@ impl Syncs {
         row: &Bytes,
     ) -> Result<(), SyncError> {
         let dots = self.core.replica.cell(region, row)?.dots().collect();
+        let mut delta = self.ask_row(peer, region, row, dots).await?;
+        let _turn = self
+            .transfers
+            .fetch_answered((peer, region), &mut delta, None)
+            .await?;
+        self.core
+            .replica
+            .apply(&delta, self.core.env.now_ms(), false)?;
+        Ok(())
+    }
+
+    /// What a peer has of a row beside `dots`, and which of those it has superseded. Large texts in it are lent.
+    pub async fn ask_row(
+        &self,
+        peer: NodeId,
+        region: Region,
+        row: &Bytes,
+        dots: Vec<Dot>,
+    ) -> Result<Delta, SyncError> {
         let request = Request::Row {
             region,
             row: row.clone(),
             dots,
         };
-        let Response::Row(answer) = self.ask_peer(peer, &request).await? else {
-            return Err(SyncError::Away);
-        };
-        self.core.replica.apply(
-            &Delta::of_row(region, row.clone(), answer.change),
-            self.core.env.now_ms(),
-            false,
-        )?;
-        Ok(())
+        match self.ask_peer(peer, &request).await? {
+            Response::Row(answer) => Ok(Delta::of_row(region, row.clone(), answer.change)),
+            _ => Err(SyncError::Away),
+        }
     }
 
     /// Answers as well which leaves were not the same, with their hashes at the peer.
@@ -523,8 +548,8 @@ impl Syncs {
     /// Merges a peer's rows, in ascending order. Rows that the peer lacks come as empty cells.
     pub(super) async fn merge(
         &self,
-        (region, work): (Region, Work),
-        rows: LeafRows,
+        (peer, region, work): (NodeId, Region, Work),
+        mut rows: LeafRows,
         theirs: &Arc<Snapshot>,
     ) -> Result<u64, SyncError> {
         if rows.is_empty() {
@@ -533,6 +558,10 @@ impl Syncs {
         metrics::SYNC_COMPARED_ROWS.add(rows.len() as u64);
         let replica = self.core.replica.clone();
         let theirs = theirs.clone();
+        let _turn = self
+            .transfers
+            .fetch_answered((peer, region), &mut rows, Some(work))
+            .await?;
         let (count, bytes) = weigh(&rows);
         let permit = self.core.throttle.permit(work).await;
         let merged = blocking(&*self.core.env, move || {
@@ -564,8 +593,12 @@ impl Syncs {
                 answer => answer,
             }
         };
-        match timeout(self.core.timeout * 5, asking).await {
-            Ok(Ok(response)) => Ok(response),
+        match self
+            .core
+            .within(request.region(), self.core.timeout * 5, asking)
+            .await
+        {
+            Ok(Ok(response)) => Ok(self.transfers.fetch_answer(peer, response).await?),
             _ => Err(SyncError::Away),
         }
     }

@@ -180,11 +180,6 @@ impl Runnings {
         RunGuard(running)
     }
 
-    /// Whether any script holds a region now, slow or not.
-    pub fn any_holds(&self) -> bool {
-        self.0.running.lock().iter().any(|one| one.region.is_some())
-    }
-
     /// The slow script that holds a region.
     pub fn holding(&self, region: Region) -> Option<Arc<Running>> {
         self.holding_one_of(|held| held == region)

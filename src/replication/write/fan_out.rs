@@ -20,6 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
+use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::env::CallError;
@@ -55,6 +56,8 @@ pub(in crate::replication) type Call = BoxFuture<'static, Result<Response, CallE
 /// A delta on its way to the replicas.
 pub(in crate::replication) struct FanOut {
     delta: Delta,
+    /// How long a peer takes for it says nothing about that peer.
+    is_large: bool,
     conditional: bool,
     stand_ins_look: bool,
     asked: FuturesUnordered<BoxFuture<'static, Said>>,
@@ -103,6 +106,7 @@ impl Coordinator {
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
         }
+        let is_large = self.transfers.is_large(&delta);
         let mut request = Request::Apply {
             delta,
             term: under.term,
@@ -122,11 +126,15 @@ impl Coordinator {
                     // hold rows of an earlier ownership, and would report conflicts that are none.
                     *looks = conditional && replica_slot.roles[0] != QuorumRole::Neither;
                 }
-                (*replica_slot, self.env.call(replica_slot.node, &request))
+                (
+                    *replica_slot,
+                    self.transfers.call(replica_slot.node, &request),
+                )
             })
             .collect();
         let mut fan_out = FanOut {
             delta: delta_in(request),
+            is_large,
             conditional,
             stand_ins_look: conditional && under.stand_ins_look,
             asked: FuturesUnordered::new(),
@@ -164,6 +172,7 @@ impl Coordinator {
             .iter()
             .map(|replica_slot| self.peer_latencies.give_up_after(replica_slot.node))
             .max();
+        let late = late.map(|late| if is_large { self.timeout } else { late });
         // There must be time left for the stand-in.
         fan_out.late_at = now + late.unwrap_or(Duration::ZERO).min(self.timeout / 2);
         fan_out
@@ -172,10 +181,13 @@ impl Coordinator {
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
     /// stand-in.
     pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
+        // What is dropped here, a sync heals.
+        if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
+            return self.drop_aside(fan_out);
+        }
         if fan_out.pending.is_empty() {
             return;
         }
-        // What is dropped here, a sync heals.
         let Some(entered) = self.behind.enter(fan_out.delta.weight()) else {
             return;
         };
@@ -221,8 +233,9 @@ impl FanOut {
         &mut self,
         coordinator: &Coordinator,
         need: Need,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> FanOutResult {
+        let (progress, region) = (&coordinator.progress, Some(self.delta.region));
         loop {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
                 return FanOutResult::Doubted;
@@ -239,8 +252,14 @@ impl FanOut {
             match timeout_at(until, self.asked.next()).await {
                 Ok(Some(said)) => self.take(coordinator, said),
                 Ok(None) => return FanOutResult::Short,
-                Err(_) if until < deadline => self.hurry(coordinator),
-                Err(_) => return FanOutResult::Short,
+                Err(_) if until < deadline => match progress.later(region) {
+                    Some(later) if self.is_large => self.late_at = later,
+                    _ => self.hurry(coordinator),
+                },
+                Err(_) => match progress.later(region) {
+                    Some(later) => deadline = later,
+                    None => return FanOutResult::Short,
+                },
             }
         }
     }
@@ -333,7 +352,7 @@ impl FanOut {
             delta: self.delta.clone(),
             conditional: self.stand_ins_look,
         };
-        let call = coordinator.env.call(replica_slot.node, &request);
+        let call = coordinator.transfers.call(replica_slot.node, &request);
         self.await_answer(replica_slot, call);
     }
 
@@ -348,7 +367,7 @@ impl FanOut {
         self.pending
             .retain(|pending| pending.node != replica_slot.node);
         let me = coordinator.view.load().me;
-        if said.is_ok() && replica_slot.node != me {
+        if said.is_ok() && replica_slot.node != me && !self.is_large {
             coordinator
                 .peer_latencies
                 .note(replica_slot.node, self.began.elapsed());

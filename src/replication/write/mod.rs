@@ -34,11 +34,12 @@ use super::load::Entered;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
 use super::read::Asking;
-use super::route::Onwards;
+use super::route::{Onwards, TOO_LATE};
 use super::scripts::script;
 use super::scripts::transaction;
 use super::trace::{self, Step};
 use super::{Coordinator, Finished, Started, Task, WriteCommand};
+use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
@@ -260,7 +261,12 @@ impl Coordinator {
             // Another coordinator took over, or came back, and nothing is written yet.
             return self.forward(writing.region, writing.task).await;
         }
-        let term = match timeout_at(writing.deadline, self.take_over(&writing, None, &[])).await {
+        let taking_over = self.take_over(&writing, None, &[]);
+        let term = match self
+            .progress
+            .patiently(Some(writing.region), writing.deadline, taking_over)
+            .await
+        {
             Ok(Ok(term)) => term,
             Ok(Err(why)) => return self.too_few(why),
             Err(_) => return self.too_few("the other replicas took too long"),
@@ -271,6 +277,7 @@ impl Coordinator {
             // The sender tries again until it gets an answer, or gives up.
             Err(why) => return Finished::not_done(why),
         }
+        self.await_region(writing.region).await;
         let replica_slots = self.view.load().replica_slots(writing.region);
         match self.evaluate(&writing, &replica_slots, term) {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
@@ -531,7 +538,7 @@ impl Coordinator {
     fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.env.uptime_ms() => {
-                Err(Fault::Busy("UNAVAILABLE not done: it waited for too long".into()).into())
+                Err(Fault::Busy(TOO_LATE.into()).into())
             }
             _ => Ok(()),
         }
@@ -590,7 +597,7 @@ impl Coordinator {
         };
         peers
             .iter()
-            .for_each(|peer| drop(self.env.call(*peer, &request)));
+            .for_each(|peer| drop(self.transfers.call(*peer, &request)));
     }
 
     /// Tells the replica slots; a stand-in that coordinates keeps the hint itself.
@@ -655,6 +662,11 @@ impl Coordinator {
                         format!("{have} of {replicas} replicas{zones} acknowledged it in time");
                     return self.give_up(writing, attempt, why);
                 }
+                // Progress lets the replicas take longer, but never lets a command be evaluated again after its time.
+                FanOutResult::Doubted if Instant::now() > writing.deadline => {
+                    let why = "another node coordinates this key as well".into();
+                    return self.give_up(writing, attempt, why);
+                }
                 FanOutResult::Doubted => {
                     trace::note(Step::ResolvesConflict);
                     let again = self.resolve_conflict(&writing, &mut attempt, tried);
@@ -715,7 +727,8 @@ impl Coordinator {
             return Finished::unknown(why);
         }
         metrics::UNKNOWN_OUTCOMES.increment();
-        if let Some(entered) = self.behind.enter(attempt.fan_out.delta().weight()) {
+        let weight = attempt.fan_out.delta().weight().min(COUNTED_FROM);
+        if let Some(entered) = self.behind.enter(weight) {
             let deadline = Instant::now() + self.timeout * GIVEN_UP_FOR;
             let writing = Writing {
                 deadline,

@@ -260,8 +260,8 @@ impl Connection {
     /// Ends the connection if its client leaves more unread than `client-output-buffer-limit` lets it.
     fn check_limit(&mut self) -> Result<(), End> {
         let limit = self.limit();
-        let waiting =
-            (self.output.len() + self.exchange.unsent.len()).saturating_sub(UNLIMITED_BYTES) as u64;
+        let waiting = (self.output.len() + self.large_bytes() + self.exchange.unsent.len())
+            .saturating_sub(UNLIMITED_BYTES) as u64;
         if !self.exchange.unread.is_too_much(waiting, &limit) {
             return Ok(());
         }

@@ -159,7 +159,7 @@ impl Connection {
         self.queue.clear();
     }
 
-    fn refuse(&mut self, error: CommandError, began: &mut Instant) {
+    pub(super) fn refuse(&mut self, error: CommandError, began: &mut Instant) {
         if let Some(multi) = &mut self.session.multi {
             multi.failed = true;
         }

@@ -362,6 +362,11 @@ impl Server {
         );
         page.whole(&m::COMMIT_PENDING, &[], last.saturating_sub(committed));
         page.whole(&m::COMMIT_UNSYNCED, &[], committed.saturating_sub(synced));
+        page.whole(
+            &m::IN_FLIGHT_BYTES,
+            &[],
+            replica.pages().budget().used() as u64,
+        );
         page.whole(&m::ROW_CACHE_BYTES, &[], replica.cache_bytes());
         page.count(&m::ROW_CACHE_HITS, &[], replica.cache_hits());
         page.count(&m::ROW_CACHE_MISSES, &[], replica.cache_misses());

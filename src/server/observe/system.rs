@@ -115,6 +115,13 @@ pub fn cache_bytes(maxmemory: Option<u64>) -> u64 {
     maxmemory.unwrap_or_else(|| (total_memory() / 4).max(LEAST))
 }
 
+/// Bytes for large requests and replies: `max-in-flight`, else so much that a machine of 1 GB takes a value of 512 MB.
+pub fn in_flight_bytes(max_in_flight: Option<u64>) -> usize {
+    let chosen = || Some(total_memory() / 5 * 3).filter(|bytes| *bytes > 0);
+    let bytes = max_in_flight.or_else(chosen).unwrap_or(u64::MAX);
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
 /// The part of [`cache_bytes`] that decoded rows get; the rest goes to the store's cache of blocks.
 pub fn row_cache_bytes(maxmemory: Option<u64>) -> u64 {
     cache_bytes(maxmemory) / 4 * 3

@@ -94,6 +94,9 @@ impl Store for Gated {
         (self.before)();
         self.rows.write(batch, durability)
     }
+    fn blobs(&self) -> Arc<dyn crate::storage::Blobs> {
+        self.rows.blobs()
+    }
     fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
     }

@@ -60,6 +60,7 @@ fn second_name(space: Space) -> Option<&'static str> {
     match space {
         Space::Data => Some("data-2"),
         Space::Hints => Some("hints-2"),
+        Space::Pages => Some("pages-2"),
         Space::Clocks | Space::Node => None,
     }
 }
@@ -124,6 +125,10 @@ impl Cuts {
         let known = reader.u8().ok()? == 1;
         let mut cuts = Cuts::default();
         for cut in &mut cuts.0 {
+            // Format 3 has no pages.
+            if reader.remaining() == 0 {
+                break;
+            }
             *cut = Cut {
                 from: usize::from(reader.u8().ok()?),
                 until: reader.bytes().ok()?,

@@ -210,7 +210,18 @@ impl RegionRows<'_> {
         let hides = head.hides().map(Cow::into_owned);
         let sieve =
             move |cell| without_hidden(without_hidden(cell, clear.as_ref()), hides.as_ref());
-        Ok(Box::new(lay_over(stored, pending.into_iter(), sieve, back)))
+        let rows = lay_over(stored, pending.into_iter(), sieve, back);
+        if !self.state.has_pages {
+            return Ok(Box::new(rows));
+        }
+        let pages = self.pages.freeze()?;
+        Ok(Box::new(rows.map(move |read| {
+            let (row, mut cell) = read?;
+            if cell.has_large() {
+                pages.resolve(Arc::make_mut(&mut cell), usize::MAX)?;
+            }
+            Ok((row, cell))
+        })))
     }
 
     /// The latest submission that reads may see. After a failure, that is the last committed one.

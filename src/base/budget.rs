@@ -1,0 +1,133 @@
+//! The memory that large requests, replies and messages take while they are in flight.
+//!
+//! A [`Share`] is given back when it is dropped. Attached to the bytes that it stands for, it lasts exactly as long as they
+//! do, whoever holds them last.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+
+/// What a client is told when something does not fit: Redis' words.
+pub const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
+
+/// Smaller things are not counted: the bounds of their queues keep them few enough.
+pub const COUNTED_FROM: usize = 1 << 20;
+
+/// The bytes in flight on one node, and how many there may be.
+#[derive(Debug)]
+pub struct Budget {
+    limit: AtomicUsize,
+    used: AtomicUsize,
+}
+
+/// Bytes taken from a [`Budget`].
+#[derive(Debug)]
+pub struct Share {
+    budget: Arc<Budget>,
+    bytes: usize,
+}
+
+struct Attached<T> {
+    data: T,
+    _share: Share,
+}
+
+impl Default for Budget {
+    /// Without a limit.
+    fn default() -> Self {
+        Budget {
+            limit: AtomicUsize::new(usize::MAX),
+            used: AtomicUsize::new(0),
+        }
+    }
+}
+
+impl Budget {
+    /// Changes the limit. What is in flight stays.
+    pub fn set_limit(&self, bytes: usize) {
+        self.limit.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The bytes that are taken.
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// Whether so many bytes could be taken now.
+    pub fn has_room(&self, bytes: usize) -> bool {
+        self.used().saturating_add(bytes) <= self.limit.load(Ordering::Relaxed)
+    }
+
+    /// Takes bytes, if there is room for them.
+    pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Share> {
+        let mut share = self.force(0);
+        share.grow(bytes).then_some(share)
+    }
+
+    /// Takes bytes beyond the limit too, for what cannot be refused any more.
+    pub fn force(self: &Arc<Self>, bytes: usize) -> Share {
+        self.used.fetch_add(bytes, Ordering::Relaxed);
+        Share {
+            budget: self.clone(),
+            bytes,
+        }
+    }
+}
+
+impl Share {
+    /// Takes more bytes; false if there is no room for them.
+    pub fn grow(&mut self, bytes: usize) -> bool {
+        let limit = self.budget.limit.load(Ordering::Relaxed);
+        let grown = |used: usize| used.checked_add(bytes).filter(|used| *used <= limit);
+        let used = &self.budget.used;
+        let fits = used
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, grown)
+            .is_ok();
+        if fits {
+            self.bytes += bytes;
+        }
+        fits
+    }
+
+    /// The bytes that it has taken.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Lets the share last as long as `data` does.
+    pub fn attach(self, data: impl AsRef<[u8]> + Send + 'static) -> Bytes {
+        Bytes::from_owner(Attached { data, _share: self })
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl<T: AsRef<[u8]>> AsRef<[u8]> for Attached<T> {
+    fn as_ref(&self) -> &[u8] {
+        self.data.as_ref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_count_until_their_last_slice_is_dropped() {
+        let budget = Arc::new(Budget::default());
+        budget.set_limit(10);
+        let bytes = budget.take(8).unwrap().attach(vec![0; 8]);
+        let slice = bytes.slice(..1);
+        drop(bytes);
+        assert!(budget.take(3).is_none());
+        assert_eq!(budget.force(3).bytes(), 3);
+        assert_eq!(budget.used(), 8);
+        drop(slice);
+        assert!(budget.has_room(10) && !budget.has_room(11));
+    }
+}

@@ -1,0 +1,210 @@
+//! Deltas from peers: applied, and acknowledged once they are stored.
+//!
+//! Nearly all take effect at once. One with a large value waits until that is fetched, and one with a patch waits for
+//! the version that it changes, which is fetched from the sender if it is not on its way. Later patches of the same row
+//! wait in line behind them; all other deltas go ahead.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::FutureExt;
+use tokio::time::Instant;
+
+use super::Node;
+use super::answer::{Answer, now, refused, stranger};
+use crate::base::id::{NodeId, Region};
+use crate::causality::text::LargeText;
+use crate::causality::{Dot, RowChange, Text};
+use crate::metrics;
+use crate::model::{Delta, Fault};
+use crate::peer::{Request, Response};
+use crate::replica::Applied;
+use crate::replication::repair::sync::SyncError;
+
+/// Most requests that wait in lines. Further deltas are refused, and syncs make up for them.
+pub(super) const MOST_IN_LINE: usize = 65_536;
+
+impl Node {
+    /// Answers [`Request::Apply`] and [`Request::Keep`].
+    pub(super) fn receive(self: &Arc<Self>, from: NodeId, mut request: Request) -> Answer {
+        let Some(delta) = request.delta() else {
+            return now(Response::Refused("that is no delta".into()));
+        };
+        let (region, lines) = (delta.region, &self.coordinator.transfers.lines);
+        if !self.replica().knows(region) {
+            return now(stranger(region));
+        }
+        let is_lent = |piece: &Text| matches!(piece.large(), Some(LargeText::Lent(_)));
+        let waits = |(row, _, text): (_, _, &Text)| {
+            text.pieces().any(is_lent) || lines.is_taken(region, row)
+        };
+        if !delta.large_texts().any(waits) {
+            match self.take_in(from, &request) {
+                Err(Fault::NoBase(_)) => {}
+                taken => return taken.unwrap_or_else(|fault| now(refused(fault))),
+            }
+        }
+        if lines.turns() >= MOST_IN_LINE {
+            return now(Response::Refused("too many changes wait here".into()));
+        }
+        let mut turn = lines.enter(region, delta.large_texts().map(|(row, ..)| row.clone()));
+        let this = self.clone();
+        async move {
+            turn.wait().await;
+            let taken = this.complete_and_take_in(from, &mut request).await;
+            drop(turn);
+            match taken {
+                Ok(answer) => answer.await,
+                Err(error) => Response::Refused(error.to_string()),
+            }
+        }
+        .boxed()
+    }
+
+    /// Fetches what a delta needs, and applies it. The caller has the turn of its rows.
+    async fn complete_and_take_in(
+        self: &Arc<Self>,
+        from: NodeId,
+        request: &mut Request,
+    ) -> Result<Answer, SyncError> {
+        let delta = request.delta_mut().ok_or(SyncError::Away)?;
+        let region = delta.region;
+        let transfers = &self.coordinator.transfers;
+        transfers.fetch_texts((from, region), delta, false).await?;
+        let mut fetched: Vec<Bytes> = Vec::new();
+        loop {
+            self.coordinator.await_region(region).await;
+            let row = match self.take_in(from, request) {
+                Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
+                taken => return Ok(taken?),
+            };
+            metrics::GAPS.increment();
+            let texts = request.delta().into_iter().flat_map(Delta::large_texts);
+            let patches = texts.filter(|(of, ..)| **of == row).map(|(_, dot, _)| dot);
+            self.fetch_patched((from, region), &row, patches.collect())
+                .await?;
+            fetched.push(row);
+        }
+    }
+
+    /// Makes up for patches without a base. The sender has their results, or has superseded them since.
+    async fn fetch_patched(
+        &self,
+        (from, region): (NodeId, Region),
+        row: &Bytes,
+        patches: Vec<Dot>,
+    ) -> Result<(), SyncError> {
+        let (coordinator, env) = (&self.coordinator, &self.env);
+        let own = self.replica().cell(region, row)?.dots().collect();
+        let mut delta = coordinator.syncs.ask_row(from, region, row, own).await?;
+        let transfers = &coordinator.transfers;
+        transfers
+            .fetch_texts((from, region), &mut delta, false)
+            .await?;
+        self.replica().apply(&delta, env.now_ms(), false)?;
+        if patches.iter().all(|dot| self.replica().has(region, *dot)) {
+            return Ok(());
+        }
+        // An answer is only about the dots that were named. What is new in this one comes with the patches in line.
+        let mut later = coordinator
+            .syncs
+            .ask_row(from, region, row, patches)
+            .await?;
+        transfers.decline(from, &mut later);
+        let superseded = later.rows.pop().map(|(_, change)| change.superseded);
+        let gone = RowChange {
+            superseded: superseded.unwrap_or_default(),
+            ..RowChange::default()
+        };
+        let gone = Delta::of_row(region, row.clone(), gone);
+        self.replica().apply(&gone, env.now_ms(), false)?;
+        Ok(())
+    }
+
+    /// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away. If its coordinator was
+    /// deposed or had not seen all versions, the answer reports that instead of a plain acknowledgement.
+    fn take_in(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<Answer, Fault> {
+        let (began, now_ms, replica) = (Instant::now(), self.env.now_ms(), self.replica());
+        let (delta, applied, term, exact) = match request {
+            Request::Apply {
+                delta,
+                term,
+                conditional,
+                exact,
+            } => (
+                delta,
+                replica.apply(delta, now_ms, *conditional)?,
+                *term,
+                *exact,
+            ),
+            Request::Keep {
+                owner,
+                delta,
+                conditional,
+            } => (
+                delta,
+                replica.keep(*owner, delta, now_ms, *conditional)?,
+                None,
+                false,
+            ),
+            _ => return Ok(now(Response::Refused("that is no delta".into()))),
+        };
+        self.coordinator
+            .idempotent_writes
+            .note(delta.answered.as_deref());
+        let Some(term) = term else {
+            return Ok(self.applied((from, delta), applied, None, began));
+        };
+        if exact {
+            self.coordinator.note_written(delta, term);
+        }
+        // After it was applied: a coordinator that is granted a later term from now on will read
+        // it.
+        let known = replica.terms().latest(delta.region.partition);
+        if term > known {
+            // The coordinator has stored its term, and will send it again if storing fails here.
+            let _ = replica.terms().adopt(delta.region.partition, term);
+        }
+        let deposed = (term < known).then_some(Response::Deposed(known));
+        Ok(self.applied((from, delta), applied, deposed, began))
+    }
+
+    /// Acknowledges a delta once it is stored, and whatever it shows to be missing was fetched from the sender.
+    fn applied(
+        self: &Arc<Self>,
+        (from, delta): (NodeId, &Delta),
+        applied: Applied,
+        deposed: Option<Response>,
+        began: Instant,
+    ) -> Answer {
+        let region = delta.region;
+        let missing = self.missed_updates.note(delta, applied.missed_updates);
+        let done = match deposed {
+            Some(deposed) => deposed,
+            None if applied.conflict => Response::Conflict,
+            None if self.replica().identity().is_amnesiac() => Response::NonVoting,
+            None => Response::Done,
+        };
+        let this = self.clone();
+        let stored = if missing.is_empty() {
+            self.stored(applied.ticket, done)
+        } else {
+            async move {
+                let is_whole = this.clone().fill(from, region, missing).await;
+                let done = if is_whole || !matches!(done, Response::Done) {
+                    done
+                } else {
+                    Response::NonVoting
+                };
+                this.stored(this.replica().submitted(region), done).await
+            }
+            .boxed()
+        };
+        async move {
+            let done = stored.await;
+            metrics::REPLICA_DURATION.note(0, began.elapsed());
+            done
+        }
+        .boxed()
+    }
+}

@@ -1,0 +1,116 @@
+//! Requests that cannot take effect at once: lent ones, and those for a region that long work holds. They wait in their
+//! region's line, in a task of their own, so that the link goes on with all others.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::FutureExt;
+use tokio::task::yield_now;
+
+use super::Node;
+use super::answer::{Answer, now, stranger};
+use super::deltas::MOST_IN_LINE;
+use crate::base::id::{NodeId, Region};
+use crate::causality::text::Loan;
+use crate::commands::CommandError;
+use crate::env::blocking;
+use crate::peer::{Request, Response};
+use crate::replication::transfer::{TransferError, Turn};
+
+/// A delta with this many rows takes a millisecond or more.
+const MANY_ROWS: usize = 512;
+
+impl Node {
+    /// Does what `from` asks, and answers.
+    pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
+        let lines = &self.coordinator.transfers.lines;
+        let is_long = is_long(&request);
+        let waits = |region: &Region| {
+            is_long || lines.is_taken(*region, &Bytes::new()) || self.replica().is_held(*region)
+        };
+        let Some(region) = request.region().filter(waits) else {
+            return self.answer_now(from, request);
+        };
+        if lines.turns() >= MOST_IN_LINE {
+            return now(Response::Refused("too many requests wait here".into()));
+        }
+        let (this, turn) = (self.clone(), self.enter_line(region));
+        async move { this.answer_in_turn(from, request, region, turn).await }.boxed()
+    }
+
+    /// Fetches a large request, and answers it.
+    pub(super) fn answer_lent(
+        self: &Arc<Self>,
+        from: NodeId,
+        (loan, region, is_delta): (Loan, Region, bool),
+    ) -> Answer {
+        if !self.replica().knows(region) {
+            return now(stranger(region));
+        }
+        let (this, turn) = (self.clone(), is_delta.then(|| self.enter_line(region)));
+        let came_ms = self.env.uptime_ms();
+        async move {
+            let transfers = &this.coordinator.transfers;
+            let (encoded, asked_ms) = match transfers.fetch_message(from, loan, !is_delta).await {
+                Ok(fetched) => fetched,
+                // Nothing was done, and another node would only pass it on to this one.
+                Err(TransferError::Fault(fault)) if !is_delta => {
+                    let reply = CommandError::from(fault).into_reply();
+                    return Response::Reply { reply, wrote: None };
+                }
+                Err(error) => return Response::Refused(error.to_string()),
+            };
+            let under_way = this.coordinator.progress.begin(region);
+            let read = blocking(&*this.env, || Request::read(encoded)).await;
+            match (read, turn) {
+                (Some(Ok(request)), Some(turn)) if request.region() == Some(region) => {
+                    drop(under_way);
+                    this.answer_in_turn(from, request, region, turn).await
+                }
+                (Some(Ok(mut request @ Request::Execute { .. })), None) => {
+                    // The client's node waits anew from each part that it hands out.
+                    if let Request::Execute {
+                        until_ms: Some(until_ms),
+                        hops: 1,
+                        ..
+                    } = &mut request
+                    {
+                        *until_ms = until_ms.saturating_add(asked_ms.saturating_sub(came_ms));
+                    }
+                    let answer = this.answer_now(from, request);
+                    drop(under_way);
+                    answer.await
+                }
+                _ => Response::Refused("what was lent makes no sense".into()),
+            }
+        }
+        .boxed()
+    }
+
+    fn enter_line(&self, region: Region) -> Turn {
+        let lines = &self.coordinator.transfers.lines;
+        lines.enter(region, [Bytes::new()].into_iter())
+    }
+
+    async fn answer_in_turn(
+        self: Arc<Self>,
+        from: NodeId,
+        request: Request,
+        region: Region,
+        mut turn: Turn,
+    ) -> Response {
+        // The link looks once whether an answer is ready.
+        yield_now().await;
+        turn.wait().await;
+        self.coordinator.await_region(region).await;
+        // Freeing a large delta takes a while too, after its region's lock is released.
+        let under_way = is_long(&request).then(|| self.coordinator.progress.begin(region));
+        let answer = self.answer_now(from, request);
+        drop((turn, under_way, self));
+        answer.await
+    }
+}
+
+fn is_long(request: &Request) -> bool {
+    request.delta().is_some_and(|it| it.rows.len() >= MANY_ROWS)
+}

@@ -1,0 +1,126 @@
+//! The end of the apply path: rows become changes of the store, and their large texts pages.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Gained;
+use crate::base::id::Region;
+use crate::base::scratch::carve;
+use crate::causality::Cell;
+use crate::model::Fault;
+use crate::replica::Replica;
+use crate::replica::clock_notes::note;
+use crate::replica::hints::NewHint;
+use crate::replica::long_work::ROW_BYTES;
+use crate::replica::pages::{PageChanges, may_be_paged};
+use crate::replica::region::{RegionState, record_key};
+use crate::storage::{Change, Space, StoreError, Ticket};
+
+/// A change of so many rows is committed before memory takes it in. The row cache cannot let go of rows that the store
+/// lacks, and would search through them all for each one that it takes.
+const COMMITTED_ROWS: usize = 1 << 10;
+/// A change of so many rows, or bytes, is staged: writing it would hold up all other commits for some milliseconds.
+const STAGED: (usize, usize) = (1 << 13, 8 << 20);
+
+impl Replica {
+    /// Gives a cell the form in which it is stored. `shown` is what its row has now, if nothing of that can be hidden.
+    pub(super) fn page(
+        &self,
+        state: &mut RegionState,
+        pages: &mut PageChanges,
+        (row, shown): (&Bytes, Option<&Cell>),
+        cell: &mut Arc<Cell>,
+    ) -> Result<(), Fault> {
+        let is_large = self.pages.concerns(cell);
+        if !is_large && (!state.has_pages || !may_be_paged(row)) {
+            return Ok(());
+        }
+        let loaded;
+        let stored = match shown {
+            Some(shown) => shown,
+            None => {
+                loaded = self.row_cache.load(&*self.store, row)?;
+                &loaded
+            }
+        };
+        if !is_large && !stored.has_large() {
+            return Ok(());
+        }
+        let bytes: usize = cell.texts().map(|text| text.weight()).sum();
+        state.effort.spend(bytes / ROW_BYTES, &self.long_work);
+        state.has_pages = true;
+        self.pages.store_cell(pages, (row, stored), cell)
+    }
+
+    /// Submits so many `rows`, their pages, what the clock gains with them, and a hint, together.
+    pub(super) fn submit(
+        &self,
+        (state, region): (&mut RegionState, Region),
+        (rows, count): (impl Iterator<Item = Change>, usize),
+        pages: PageChanges,
+        gained: &Gained,
+        hint: Option<NewHint>,
+    ) -> Result<Ticket, Fault> {
+        let changes = rows.chain(pages.changes());
+        let ticket = if count < COMMITTED_ROWS && pages.is_empty() {
+            self.hints.submit(changes, &note(region, gained), hint)?
+        } else {
+            let changes: Vec<Change> = changes.collect();
+            let bytes: usize = changes.iter().map(Change::weight).sum();
+            if hint.is_none() && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
+                state.effort.spend(usize::MAX, &self.long_work);
+                self.commit_large(state, region, changes, gained)?
+            } else {
+                self.hints.submit(changes, &note(region, gained), hint)?
+            }
+        };
+        if count >= COMMITTED_ROWS {
+            self.committer.commit_pending();
+        }
+        self.pages.submitted(pages, ticket);
+        Ok(ticket)
+    }
+
+    /// The region's record goes along in the place of a note, which would name each dot and cannot be staged.
+    fn commit_large(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        mut changes: Vec<Change>,
+        gained: &Gained,
+    ) -> Result<Ticket, Fault> {
+        let (clock, counter) = (state.clock.clone(), state.counter);
+        for dot in gained {
+            state.clock.add(*dot);
+            if Some(dot.actor) == state.actor {
+                state.counter = state.counter.max(dot.counter);
+            }
+        }
+        let record = state.record();
+        (state.clock, state.counter) = (clock, counter);
+        changes.push(Change::put(Space::Clocks, record_key(region), record));
+        // An empty note would not count as a batch, by which a store that is opened again shows what it has lost.
+        let note = note(region, gained.get(..1).unwrap_or_default());
+        self.committer
+            .commit_large(changes, &note)
+            .map_err(|error| match error {
+                StoreError::NoRoom(why) => Fault::NoWrites(why.to_string()),
+                error => Fault::Store(error.to_string()),
+            })
+    }
+}
+
+/// The change that stores a cell.
+pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
+    let expect = cell
+        .versions()
+        .iter()
+        .map(|version| version.payload.data_len() + 64)
+        .sum();
+    Change {
+        space: Space::Data,
+        key,
+        value: (!cell.is_blank()).then(|| carve(expect, |out| cell.put_stored(out))),
+    }
+}

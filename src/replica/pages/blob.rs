@@ -1,0 +1,166 @@
+//! The blobs of a replica, and when they may go.
+//!
+//! A blob is deleted when its last [`Blob`] is dropped. Readers hold one, and so does the [`BlobTable`] while a stored row
+//! names it. Deleting a large file takes long, so dropping only notes it for the next [reclaim](super::Pages::reclaim).
+
+use std::any::Any;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rpds::RedBlackTreeMapSync;
+
+use crate::causality::text::{LargeText, TextSource};
+use crate::causality::{Cell, Text};
+use crate::model::Fault;
+use crate::storage::{BlobWriter, Blobs, Store, StoreError};
+
+/// The blobs of a store, and those of them that nobody needs any more.
+pub(super) struct BlobStore {
+    pub files: Arc<dyn Blobs>,
+    pub unused: Mutex<Vec<u64>>,
+}
+
+/// A blob that is in use.
+pub(super) struct Blob {
+    pub id: u64,
+    pub len: usize,
+    pub store: Arc<BlobStore>,
+}
+
+/// The blobs that stored rows name, each with how many do. A copy costs nothing, and keeps them all.
+#[derive(Clone)]
+pub(super) struct BlobTable(RedBlackTreeMapSync<u64, (Arc<Blob>, usize)>);
+
+/// A blob that is being written. Dropped unfinished, it is deleted.
+pub struct NewBlob {
+    writer: Box<dyn BlobWriter>,
+    written: usize,
+    blob: Blob,
+}
+
+impl BlobStore {
+    pub fn of(store: &dyn Store) -> Arc<BlobStore> {
+        Arc::new(BlobStore {
+            files: store.blobs(),
+            unused: Mutex::default(),
+        })
+    }
+}
+
+impl Blob {
+    /// The blob that a text is, if it is one of `store`.
+    pub fn of(text: &Text, store: &Arc<BlobStore>) -> Option<Arc<Blob>> {
+        let LargeText::Open(source) = text.large()? else {
+            return None;
+        };
+        let source: Arc<dyn Any + Send + Sync> = source.clone();
+        let blob = source.downcast::<Blob>().ok()?;
+        Arc::ptr_eq(&blob.store, store).then_some(blob)
+    }
+}
+
+impl TextSource for Blob {
+    fn size(&self) -> usize {
+        self.len
+    }
+
+    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+        let read = self.store.files.read(self.id, range);
+        read.map_err(|error| error.to_string())
+    }
+}
+
+impl Drop for Blob {
+    fn drop(&mut self) {
+        self.store.unused.lock().push(self.id);
+    }
+}
+
+impl Default for BlobTable {
+    fn default() -> Self {
+        BlobTable(RedBlackTreeMapSync::new_sync())
+    }
+}
+
+impl BlobTable {
+    pub fn get(&self, id: u64) -> Result<Arc<Blob>, Fault> {
+        let found = self.0.get(&id).map(|(blob, _)| blob.clone());
+        found.ok_or_else(|| Fault::Store(format!("blob {id:016x} is not known")))
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = u64> {
+        self.0.keys().copied()
+    }
+
+    /// One more row names a blob.
+    pub fn add(&mut self, blob: Arc<Blob>) {
+        let uses = self.0.get(&blob.id).map_or(0, |(_, uses)| *uses);
+        self.0.insert_mut(blob.id, (blob, uses + 1));
+    }
+
+    /// Counts the blobs that a stored cell names.
+    pub fn add_named(&mut self, stored: &Cell, store: &Arc<BlobStore>) {
+        let texts = stored.texts().filter_map(Text::paged);
+        for extent in texts.flat_map(|paged| &paged.extents) {
+            let (id, len) = (extent.blob, extent.len);
+            let unknown = |_| {
+                Arc::new(Blob {
+                    id,
+                    len,
+                    store: store.clone(),
+                })
+            };
+            self.add(self.get(id).unwrap_or_else(unknown));
+        }
+    }
+
+    /// One row fewer names a blob; answers it.
+    pub fn release(&mut self, id: u64) -> Option<Arc<Blob>> {
+        let (blob, uses) = self.0.get(&id)?.clone();
+        if uses > 1 {
+            self.0.insert_mut(id, (blob.clone(), uses - 1));
+        } else {
+            self.0.remove_mut(&id);
+        }
+        Some(blob)
+    }
+}
+
+impl NewBlob {
+    pub(super) fn begin(store: &Arc<BlobStore>, id: u64, len: usize) -> Result<NewBlob, Fault> {
+        Ok(NewBlob {
+            writer: store.files.create(id, len).map_err(unwritten)?,
+            written: 0,
+            blob: Blob {
+                id,
+                len,
+                store: store.clone(),
+            },
+        })
+    }
+
+    /// Appends bytes. Blocks.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+        self.written += bytes.len();
+        self.writer.write(bytes).map_err(unwritten)
+    }
+
+    /// Syncs it, and answers it as a text that a row can take without a copy. Blocks.
+    pub fn finish(self) -> Result<Text, Fault> {
+        self.finish_blob().map(|blob| Text::open(blob))
+    }
+
+    pub(super) fn finish_blob(self) -> Result<Arc<Blob>, Fault> {
+        if self.written != self.blob.len {
+            return Err(Fault::Store("a large value has another length".into()));
+        }
+        self.writer.finish().map_err(unwritten)?;
+        Ok(Arc::new(self.blob))
+    }
+}
+
+fn unwritten(error: StoreError) -> Fault {
+    Fault::NoWrites(error.to_string())
+}

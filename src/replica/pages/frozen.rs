@@ -1,0 +1,103 @@
+//! Paged texts as they were at one moment, for readers that go on after the region's lock is released.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::blob::BlobTable;
+use super::layout::{self, PageRows, PageSource};
+use super::store_fault;
+use crate::causality::text::{Paged, TextSource};
+use crate::causality::{Cell, Text};
+use crate::model::Fault;
+use crate::model::text::load_open;
+use crate::storage::Frozen;
+
+/// The texts of a region whose lock was held when this was made.
+pub(in crate::replica) struct FrozenPages {
+    /// None where only blobs will be read.
+    pub(super) stored: Option<Arc<dyn Frozen>>,
+    pub(super) pending: PageRows,
+    pub(super) blobs: BlobTable,
+}
+
+struct FrozenText {
+    pages: Arc<FrozenPages>,
+    paged: Paged,
+}
+
+impl FrozenPages {
+    /// One of its texts.
+    pub fn open(self: &Arc<Self>, paged: &Paged) -> Text {
+        Text::open(Arc::new(FrozenText {
+            pages: self.clone(),
+            paged: paged.clone(),
+        }))
+    }
+
+    /// Makes the paged texts of a cell whole, or open if they have `open_from` bytes.
+    pub fn resolve(self: &Arc<Self>, cell: &mut Cell, open_from: usize) -> Result<(), Fault> {
+        for text in cell.texts_mut() {
+            if let Some(open) = text.paged().map(|paged| self.open(paged)) {
+                *text = if open.len() < open_from {
+                    load_open(&open)?.into()
+                } else {
+                    open
+                };
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes the paged texts of a cell whole, from nothing but the store that it is in now.
+#[cfg(feature = "sim")]
+pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
+    if !cell.has_large() {
+        return Ok(());
+    }
+    let mut blobs = BlobTable::default();
+    blobs.add_named(cell, &super::blob::BlobStore::of(store));
+    let stored = store
+        .freeze(crate::storage::Space::Pages)
+        .map_err(store_fault)?;
+    let (stored, pending) = (Some(stored), PageRows::new());
+    Arc::new(FrozenPages {
+        stored,
+        pending,
+        blobs,
+    })
+    .resolve(cell, usize::MAX)
+}
+
+impl PageSource for FrozenPages {
+    fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
+        match (self.pending.get(key), &self.stored) {
+            (Some(row), _) => Ok(row.clone()),
+            (None, Some(stored)) => stored.get(key).map_err(store_fault),
+            (None, None) => Ok(None),
+        }
+    }
+
+    fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
+        let stored = self.stored.as_ref().map(|stored| stored.range(from, to));
+        let stored = stored.transpose().map_err(store_fault)?.unwrap_or_default();
+        let pending = self.pending.range::<Bytes, _>(from..to);
+        Ok(layout::merged(stored, pending))
+    }
+
+    fn blobs(&self) -> BlobTable {
+        self.blobs.clone()
+    }
+}
+
+impl TextSource for FrozenText {
+    fn size(&self) -> usize {
+        self.paged.len
+    }
+
+    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+        layout::read(&*self.pages, &self.paged, range).map_err(|fault| fault.to_string())
+    }
+}

@@ -1,0 +1,167 @@
+//! How a paged text lies in the space `pages`, and reading a range of it.
+//!
+//! ```text
+//! 0 · id (8) · page (4) · 0            →  a page: up to 32 KiB from its beginning
+//! 0 · id (8) · page (4) · 1 + sector   →  a sector of that page: up to 512 bytes from its beginning
+//! 1 · id (8)                           →  nothing: the text is deleted, and its rows are still to be removed
+//! ```
+//!
+//! A sector lies over its page, a page over the text's extents, and those over zeros. A row covers as many bytes as it
+//! has. So writing a few bytes costs one sector however long the text is, a gap costs nothing, and a text never takes more
+//! than three times its length.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+
+use super::blob::BlobTable;
+use crate::causality::text::{Paged, TextSource, lay_over};
+use crate::model::Fault;
+use crate::model::row::after;
+
+pub(super) const PAGE_BYTES: usize = 32 << 10;
+pub(super) const SECTOR_BYTES: usize = 512;
+
+const ROWS: u8 = 0;
+const DELETED: u8 = 1;
+
+/// Rows that are set, or removed.
+pub(super) type PageRows = BTreeMap<Bytes, Option<Bytes>>;
+
+/// The rows and blobs of paged texts, in one state.
+pub(super) trait PageSource {
+    fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault>;
+
+    /// The rows of `[from, to)`, ascending.
+    fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault>;
+
+    fn blobs(&self) -> BlobTable;
+}
+
+/// The row of the page that `offset` lies in.
+pub(super) fn page_key(id: u64, offset: usize) -> Bytes {
+    key(id, offset, 0)
+}
+
+/// The row of the sector that `offset` lies in.
+pub(super) fn sector_key(id: u64, offset: usize) -> Bytes {
+    key(id, offset, 1 + (offset % PAGE_BYTES / SECTOR_BYTES) as u8)
+}
+
+/// The range of all rows of a text.
+pub(super) fn all_keys(id: u64) -> Range<Bytes> {
+    page_key(id, 0)..[&[ROWS][..], &id.to_be_bytes(), &[u8::MAX]].concat().into()
+}
+
+/// The row that says that a text is deleted.
+pub(super) fn deleted_key(id: u64) -> Bytes {
+    [&[DELETED][..], &id.to_be_bytes()].concat().into()
+}
+
+/// The range of all such rows.
+pub(super) const DELETED_KEYS: Range<&[u8]> = &[DELETED]..&[DELETED + 1];
+
+/// The text that such a row is about.
+pub(super) fn deleted_id(key: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(key.get(1..)?.try_into().ok()?))
+}
+
+fn key(id: u64, offset: usize, within: u8) -> Bytes {
+    let mut key = Vec::with_capacity(14);
+    key.put_u8(ROWS);
+    key.put_u64(id);
+    key.put_u32((offset / PAGE_BYTES) as u32);
+    key.put_u8(within);
+    key.into()
+}
+
+/// Where in its text the bytes of a row begin.
+fn offset_of(key: &[u8]) -> Option<usize> {
+    let [page @ .., within] = *key.last_chunk::<5>()?;
+    let sector = usize::from(within.saturating_sub(1));
+    Some(u32::from_be_bytes(page) as usize * PAGE_BYTES + sector * SECTOR_BYTES)
+}
+
+/// Reads a range, which is not empty. What lies behind the text's end reads as zeros.
+pub(super) fn read(
+    source: &impl PageSource,
+    paged: &Paged,
+    range: Range<usize>,
+) -> Result<Bytes, Fault> {
+    let rows = rows_over(source, paged, &range)?;
+    let covers = |(offset, bytes): &(usize, Bytes)| {
+        *offset <= range.start && range.end <= offset + bytes.len()
+    };
+    let mut layers = Vec::new();
+    if !rows.iter().any(covers) {
+        for extent in &paged.extents {
+            let from = range.start.max(extent.offset);
+            let to = range.end.min(extent.offset + extent.len);
+            if from < to {
+                let blob = source.blobs().get(extent.blob)?;
+                let bytes = blob.read(from - extent.offset..to - extent.offset);
+                layers.push((from, bytes.map_err(Fault::Store)?));
+            }
+        }
+    }
+    layers.extend(rows);
+    if let Some((offset, bytes)) = layers.last().filter(|top| covers(top)) {
+        return Ok(bytes.slice(range.start - offset..range.end - offset));
+    }
+    let mut out = vec![0; range.len()];
+    for (offset, bytes) in layers {
+        lay_over(&mut out, range.start, (offset, &bytes));
+    }
+    Ok(out.into())
+}
+
+/// The rows that may reach into a range, each with its offset, in the order in which they lie over each other. A lookup
+/// costs a fraction of a range, so rows are looked up wherever their keys are few.
+fn rows_over(
+    source: &impl PageSource,
+    paged: &Paged,
+    range: &Range<usize>,
+) -> Result<Vec<(usize, Bytes)>, Fault> {
+    let Paged { id, .. } = *paged;
+    let sector = range.start - range.start % SECTOR_BYTES;
+    if paged.has_sectors && range.end > sector + SECTOR_BYTES {
+        let to = after(&sector_key(id, range.end - 1));
+        let rows = source.range(&page_key(id, range.start), &to)?;
+        let placed = |(key, bytes): (Bytes, Bytes)| Some((offset_of(&key)?, bytes));
+        return Ok(rows.into_iter().filter_map(placed).collect());
+    }
+    let top = paged
+        .has_sectors
+        .then(|| source.get(&sector_key(id, sector)))
+        .transpose()?
+        .flatten();
+    let is_enough = |bytes: &Bytes| sector + bytes.len() >= range.end.min(paged.len);
+    let mut rows = Vec::new();
+    if paged.has_pages && !top.as_ref().is_some_and(is_enough) {
+        for page in (range.start - range.start % PAGE_BYTES..range.end).step_by(PAGE_BYTES) {
+            rows.extend(source.get(&page_key(id, page))?.map(|bytes| (page, bytes)));
+        }
+    }
+    rows.extend(top.map(|bytes| (sector, bytes)));
+    Ok(rows)
+}
+
+/// Stored rows with `later` ones in their place; both ascending.
+pub(super) fn merged<'a>(
+    stored: Vec<(Bytes, Bytes)>,
+    later: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
+) -> Vec<(Bytes, Bytes)> {
+    let mut later = later.peekable();
+    if later.peek().is_none() {
+        return stored;
+    }
+    let mut rows: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
+    for (key, bytes) in later {
+        match bytes {
+            Some(bytes) => rows.insert(key.clone(), bytes.clone()),
+            None => rows.remove(key),
+        };
+    }
+    rows.into_iter().collect()
+}

@@ -1,0 +1,134 @@
+//! Giving back the room of deleted texts, and finding after a start what a former life left behind.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::blob::Blob;
+use super::layout::{DELETED_KEYS, all_keys, deleted_id, deleted_key};
+use super::{Pages, store_fault};
+use crate::causality::Cell;
+use crate::model::Fault;
+use crate::model::row::after;
+use crate::storage::{Change, Space, Ticket};
+
+/// Rows, and their bytes, that one turn reads to remove them.
+const TURN: (usize, usize) = (2_000, 4 << 20);
+
+/// What has been deleted and still takes room.
+#[derive(Default)]
+pub(super) struct Garbage {
+    /// Blobs, each with the submission after which no row names it.
+    blobs: Vec<(Ticket, Arc<Blob>)>,
+    texts: VecDeque<DeletedText>,
+}
+
+struct DeletedText {
+    id: u64,
+    /// After this submission the store has all of its rows.
+    ticket: Ticket,
+    /// The rows before this one are removed.
+    from: Bytes,
+}
+
+impl Garbage {
+    pub fn note(&mut self, blobs: Vec<Arc<Blob>>, texts: Vec<u64>, ticket: Ticket) {
+        self.blobs
+            .extend(blobs.into_iter().map(|blob| (ticket, blob)));
+        self.texts.extend(texts.into_iter().map(|id| DeletedText {
+            id,
+            ticket,
+            from: all_keys(id).start,
+        }));
+    }
+}
+
+impl Pages {
+    /// Counts the blobs of a row that the scan at the start came by.
+    pub(in crate::replica) fn take_in(&self, stored: &Cell) {
+        self.blobs.lock().add_named(stored, &self.blob_store);
+    }
+
+    /// After that scan: notes the blobs that no row names, and the texts whose removal was interrupted.
+    ///
+    /// # Errors
+    /// If a row names a blob that is not there.
+    pub(in crate::replica) fn find_garbage(&self) -> Result<(), Fault> {
+        let listed = self.blob_store.files.list().map_err(store_fault)?;
+        let mut unused: BTreeSet<u64> = listed.into_iter().collect();
+        if let Some(lost) = self.blobs.lock().ids().find(|id| !unused.remove(id)) {
+            return Err(Fault::Store(format!("blob {lost:016x} is gone")));
+        }
+        self.blob_store.unused.lock().extend(unused);
+        let (from, to) = (DELETED_KEYS.start, DELETED_KEYS.end);
+        let deleted = self.store.range(Space::Pages, from, to, usize::MAX);
+        let deleted = deleted.map_err(store_fault)?;
+        let ids = deleted.iter().filter_map(|(key, _)| deleted_id(key));
+        self.garbage
+            .lock()
+            .note(Vec::new(), ids.collect(), Ticket(0));
+        Ok(())
+    }
+
+    /// Whether [`Pages::reclaim`] has anything to do.
+    pub fn has_garbage(&self) -> bool {
+        let garbage = self.garbage.lock();
+        !garbage.blobs.is_empty()
+            || !garbage.texts.is_empty()
+            || !self.blob_store.unused.lock().is_empty()
+            || !self.pending.lock().rows.is_empty()
+    }
+
+    /// Deletes the blobs that nobody needs, and some rows of deleted texts; says whether there are more of those. Blocks.
+    pub fn reclaim(&self) -> Result<bool, Fault> {
+        let committed = self.committer.committed();
+        self.pending.lock().forget_until(committed);
+        let is_due = |(ticket, _): &(Ticket, _)| *ticket <= committed;
+        if self.garbage.lock().blobs.iter().any(is_due) {
+            // A power cut must not bring back a row whose blob is gone.
+            self.committer.sync().map_err(store_fault)?;
+            self.garbage.lock().blobs.retain(|blob| !is_due(blob));
+        }
+        let unused = std::mem::take(&mut *self.blob_store.unused.lock());
+        for id in unused {
+            // One that stays is found again at the next start.
+            if let Err(error) = self.blob_store.files.remove(id) {
+                tracing::warn!("A deleted value still takes room: {error}");
+            }
+        }
+        self.remove_rows(committed)
+    }
+
+    fn remove_rows(&self, committed: Ticket) -> Result<bool, Fault> {
+        let (mut removed, mut bytes) = (Vec::new(), 0);
+        let mut has_more = false;
+        while !has_more && let Some(mut text) = self.next_deleted(committed) {
+            let (from, to) = (text.from.clone(), all_keys(text.id).end);
+            let visited = self.store.visit(Space::Pages, &from, &to, &mut |key, row| {
+                has_more = removed.len() >= TURN.0 || bytes >= TURN.1;
+                if has_more {
+                    return ControlFlow::Break(());
+                }
+                removed.push(Change::remove(Space::Pages, Bytes::copy_from_slice(key)));
+                (text.from, bytes) = (after(key), bytes + row.len());
+                ControlFlow::Continue(())
+            });
+            visited.map_err(store_fault)?;
+            if has_more {
+                self.garbage.lock().texts.push_front(text);
+            } else {
+                removed.push(Change::remove(Space::Pages, deleted_key(text.id)));
+            }
+        }
+        self.committer.submit(removed, &[]).map_err(store_fault)?;
+        Ok(has_more)
+    }
+
+    fn next_deleted(&self, committed: Ticket) -> Option<DeletedText> {
+        let texts = &mut self.garbage.lock().texts;
+        let is_due = texts.front()?.ticket <= committed;
+        is_due.then(|| texts.pop_front())?
+    }
+}

@@ -1,0 +1,343 @@
+//! Paged texts on replicas over stores in memory, against plain vectors.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::layout::{PAGE_BYTES, SECTOR_BYTES};
+use crate::base::kind::Kind;
+use crate::causality::Text;
+use crate::causality::expiry::Deadline;
+use crate::causality::text::lay_over;
+use crate::model::text::load_open;
+use crate::model::{Delta, Draft, Fault, Look, ReadText, RowKey, TextSizes, Ttl};
+use crate::replica::tests::{REGION, options};
+use crate::replica::{Options, Replica};
+use crate::storage::{MemoryStore, Space, Store};
+
+const KEY: &[u8] = b"k";
+const BLOB: usize = 3 * PAGE_BYTES;
+const FOR_EVER: Ttl = Ttl::Set(Deadline::Never);
+
+fn open_with(store: &Arc<MemoryStore>, actor: u64, paged: usize) -> Replica {
+    let text_sizes = TextSizes {
+        edited: paged.min(600),
+        paged,
+        blob: BLOB.max(paged),
+        message: 10_000,
+        part: 20_000,
+    };
+    let options = Options {
+        text_sizes,
+        ..options(actor)
+    };
+    let replica = Replica::open(store.clone(), options).unwrap();
+    replica.identity().prove();
+    replica
+}
+
+fn new(actor: u64) -> (Arc<MemoryStore>, Replica) {
+    let store = Arc::new(MemoryStore::new());
+    (store.clone(), open_with(&store, actor, 1_000))
+}
+
+/// Bytes of which no two neighbours are alike, and none is zero.
+fn noise(len: usize, salt: usize) -> Bytes {
+    (0..len).map(|at| ((at + salt) % 251 + 1) as u8).collect()
+}
+
+/// Runs a command, and leaves it uncommitted.
+fn run(replica: &Replica, command: impl FnOnce(&mut Draft) -> Result<(), Fault>) -> Option<Delta> {
+    let ((), commit) = replica
+        .update(REGION, 0, command, Some(|delta, _| delta))
+        .unwrap();
+    commit?.told
+}
+
+fn set(replica: &Replica, bytes: Bytes) -> Delta {
+    run(replica, |draft| draft.set(KEY, bytes, FOR_EVER)).unwrap()
+}
+
+fn write(replica: &Replica, offset: usize, bytes: Bytes) -> Delta {
+    run(replica, |draft| {
+        draft.write_into(KEY, &[(offset, bytes)]).map(drop)
+    })
+    .unwrap()
+}
+
+fn get(replica: &Replica) -> Option<Bytes> {
+    replica.view(REGION, 0, |view| view.text(KEY)).unwrap()
+}
+
+fn opened(replica: &Replica) -> Text {
+    let open = replica.view(REGION, 0, |view| {
+        let text = view.string(KEY)?.unwrap_or_default();
+        view.open_text(&text)
+    });
+    open.unwrap()
+}
+
+/// How many rows of pages and how many blobs are left once all is reclaimed.
+fn left_over(replica: &Replica) -> (usize, usize) {
+    replica.committer().commit_pending();
+    while replica.reclaim_room().unwrap() || replica.committer().commit_pending() > 0 {}
+    let rows = replica.store().range(Space::Pages, b"", b"", usize::MAX);
+    (
+        rows.unwrap().len(),
+        replica.store().blobs().list().unwrap().len(),
+    )
+}
+
+#[derive(Debug, Clone)]
+enum Deed {
+    Set(usize),
+    /// Several writes in one draft; without an offset, at the end.
+    Write(Vec<(Option<usize>, usize)>),
+    SetAndAppend(usize, usize),
+    Expire,
+    Delete,
+    Commit,
+    Restart,
+}
+
+/// Sizes and places at and around the edges of sectors, pages and blobs.
+fn size() -> impl Strategy<Value = usize> {
+    let edge = prop::sample::select(vec![
+        1,
+        SECTOR_BYTES,
+        1_000,
+        PAGE_BYTES,
+        2 * PAGE_BYTES,
+        BLOB,
+    ]);
+    prop_oneof![
+        (edge, 0..3usize).prop_map(|(edge, off)| (edge + off).max(2) - 1),
+        1..2 * BLOB
+    ]
+}
+
+fn deed() -> impl Strategy<Value = Deed> {
+    let offset = prop::option::of(prop_oneof![Just(0), size()]);
+    prop_oneof![
+        2 => size().prop_map(Deed::Set),
+        8 => prop::collection::vec((offset, size()), 1..4).prop_map(Deed::Write),
+        1 => (size(), size()).prop_map(|(set, added)| Deed::SetAndAppend(set, added)),
+        1 => Just(Deed::Expire),
+        1 => Just(Deed::Delete),
+        2 => Just(Deed::Commit),
+        1 => Just(Deed::Restart),
+    ]
+}
+
+fn perform(replica: &Replica, model: &mut Vec<u8>, deed: &Deed, salt: usize) -> Option<Delta> {
+    let write_into = |draft: &mut Draft, model: &mut Vec<u8>, offset: Option<usize>, len| {
+        let (offset, bytes) = (offset.unwrap_or(model.len()), noise(len, salt + len));
+        model.resize(model.len().max(offset + len), 0);
+        lay_over(model, 0, (offset, &bytes));
+        draft.write_into(KEY, &[(offset, bytes)])?;
+        assert!(draft.text(KEY)?.unwrap() == *model, "within the draft");
+        Ok(())
+    };
+    run(replica, |draft| match *deed {
+        Deed::Set(len) | Deed::SetAndAppend(len, _) => {
+            *model = noise(len, salt).into();
+            draft.set(KEY, noise(len, salt), FOR_EVER)?;
+            match *deed {
+                Deed::SetAndAppend(_, added) => write_into(draft, model, None, added),
+                _ => Ok(()),
+            }
+        }
+        Deed::Write(ref writes) => writes
+            .iter()
+            .try_for_each(|(offset, len)| write_into(draft, model, *offset, *len)),
+        Deed::Expire => draft.expire(KEY, Deadline::At(u64::MAX / 2)).map(drop),
+        Deed::Delete => {
+            model.clear();
+            draft.remove(KEY).map(drop)
+        }
+        Deed::Commit | Deed::Restart => Ok(()),
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    /// On the replica that writes, on one that is told, and for readers that opened the text earlier.
+    #[test]
+    fn a_text_is_what_was_written_and_takes_no_room_once_it_is_deleted(deeds in prop::collection::vec(deed(), 1..14), from in size(), len in size()) {
+        let ((store, mut replica), (_, peer)) = (new(1), new(2));
+        let (mut model, mut readers) = (Vec::new(), Vec::new());
+        for (step, deed) in deeds.iter().chain([&Deed::Delete]).enumerate() {
+            if let Some(delta) = perform(&replica, &mut model, deed, step) {
+                peer.apply(&delta, 0, false).unwrap();
+            }
+            if matches!(deed, Deed::Commit | Deed::Restart) {
+                left_over(&replica);
+            }
+            if matches!(deed, Deed::Restart) {
+                readers.clear();
+                replica = open_with(&store, 10 + step as u64, 1_000);
+            }
+            for replica in [&replica, &peer] {
+                prop_assert!(get(replica).unwrap_or_default() == model, "after {deed:?}");
+                let part = replica.view(REGION, 0, |view| {
+                    let text = view.string(KEY)?.unwrap_or_default();
+                    view.read_text(&text, from..from + len)
+                });
+                prop_assert!(part.unwrap() == model[from.min(model.len())..(from + len).min(model.len())]);
+            }
+            readers.push((opened(&replica), model.clone()));
+        }
+        left_over(&replica);
+        for (text, then) in readers.drain(..) {
+            prop_assert!(load_open(&text).unwrap() == then);
+        }
+        prop_assert_eq!([left_over(&replica), left_over(&peer)], [(0, 0); 2]);
+    }
+}
+
+#[test]
+fn a_write_of_one_byte_stores_one_sector_and_tells_that_byte() {
+    let (store, replica) = new(1);
+    set(&replica, noise(10 * BLOB, 0));
+    replica.committer().commit_pending();
+    let delta = write(&replica, 5 * BLOB + 7, noise(1, 9));
+    replica.committer().commit_pending();
+    let rows = store.range(Space::Pages, b"", b"", usize::MAX).unwrap();
+    assert_eq!(
+        rows.iter().map(|(_, row)| row.len()).collect::<Vec<_>>(),
+        [SECTOR_BYTES]
+    );
+    assert!(delta.weight() < 200, "{}", delta.weight());
+}
+
+#[test]
+fn a_patch_without_its_base_is_refused_and_leaves_no_trace() {
+    let ((_, one), (_, other)) = (new(1), new(2));
+    let (base, patch) = (set(&one, noise(5_000, 0)), write(&one, 10, noise(3, 7)));
+    let refusal = other.apply(&patch, 0, false).map(drop);
+    assert_eq!(refusal, Err(Fault::NoBase(RowKey::head(REGION.db, KEY))));
+    assert!(other.clock(REGION).is_empty());
+    for delta in [&base, &patch, &patch, &base] {
+        other.apply(delta, 0, false).unwrap();
+    }
+    assert_eq!(get(&other), get(&one));
+}
+
+#[test]
+fn concurrent_patches_become_siblings_of_which_each_is_whole() {
+    let ((_, one), (_, other)) = (new(1), new(2));
+    other.apply(&set(&one, noise(5_000, 0)), 0, false).unwrap();
+    let patch = write(&one, 0, noise(1, 100));
+    write(&other, 4_000, noise(1, 200));
+    let mut wanted = [get(&one).unwrap(), get(&other).unwrap()];
+    assert!(matches!(
+        other.apply(&patch, 0, false),
+        Err(Fault::NoBase(_))
+    ));
+    let row = RowKey::head(REGION.db, KEY);
+    let answer = one.answer(REGION, &row, &[]).unwrap();
+    other
+        .apply(&Delta::of_row(REGION, row, answer.change), 0, false)
+        .unwrap();
+    let image = other
+        .view(REGION, 0, |view| view.image(KEY))
+        .unwrap()
+        .unwrap();
+    let mut found = [image.winner.0, image.siblings[0].0.clone()];
+    wanted.sort();
+    found.sort();
+    assert!(found == wanted);
+}
+
+#[test]
+fn a_power_cut_brings_back_no_row_whose_blob_is_gone() {
+    let (store, replica) = new(1);
+    set(&replica, noise(BLOB, 0));
+    replica.committer().commit_pending();
+    replica.committer().sync().unwrap();
+    run(&replica, |draft| draft.remove(KEY).map(drop));
+    assert_eq!(left_over(&replica), (0, 0));
+    store.crash(0);
+    assert_eq!(get(&open_with(&store, 2, 1_000)), None);
+}
+
+#[test]
+fn what_a_crash_leaves_of_values_that_no_row_names_is_reclaimed() {
+    let (store, replica) = new(1);
+    write(&replica, 2_000, noise(9, 0));
+    run(&replica, |draft| draft.remove(KEY).map(drop));
+    replica.committer().commit_pending();
+    set(&replica, noise(BLOB, 0));
+    assert_eq!(left_over(&open_with(&store, 2, 1_000)), (0, 0));
+}
+
+#[test]
+fn a_store_that_has_lost_a_blob_does_not_open() {
+    let (store, replica) = new(1);
+    set(&replica, noise(BLOB, 0));
+    replica.committer().commit_pending();
+    store
+        .blobs()
+        .remove(store.blobs().list().unwrap()[0])
+        .unwrap();
+    let error = Replica::open(store, options(2)).map(drop).unwrap_err();
+    assert!(error.to_string().contains("is gone"), "{error}");
+}
+
+#[test]
+fn values_that_are_hidden_or_forgotten_give_their_room_back() {
+    let fill = |replica: &Replica| {
+        set(replica, noise(BLOB, 0));
+        run(replica, |draft| {
+            draft.begin(b"h", Kind::Hash)?;
+            (0..9u8).try_for_each(|field| {
+                draft
+                    .put_element(b"h", Kind::Hash, &[field], noise(2_000, 0), FOR_EVER)
+                    .map(drop)
+            })
+        });
+        assert_eq!(left_over(replica), (9, 1));
+        let field = replica.view(REGION, 0, |view| {
+            let held = view.open(b"h", Kind::Hash)?.unwrap();
+            view.element(b"h", held, &[3])
+        });
+        assert_eq!(field.unwrap().unwrap().text(0), noise(2_000, 0));
+    };
+    let (_, cleared) = new(1);
+    fill(&cleared);
+    let (ticket, ()) = cleared.clear(REGION, drop).unwrap().unwrap();
+    // Written over while it is hidden, before any purge has come by.
+    set(&cleared, noise(1, 0));
+    cleared.committer().commit_pending();
+    cleared.purge(REGION, ticket, &Bytes::new(), 1_000).unwrap();
+    let (_, deleted) = new(2);
+    fill(&deleted);
+    run(&deleted, |draft| {
+        draft.remove(b"h").and(draft.remove(KEY)).map(drop)
+    });
+    deleted.committer().commit_pending();
+    deleted
+        .purge_key(REGION, &RowKey::head(REGION.db, b"h"), &Bytes::new(), 1_000)
+        .unwrap();
+    let (_, forgotten) = new(3);
+    fill(&forgotten);
+    forgotten
+        .forget_region(REGION, forgotten.digest(REGION), || false)
+        .unwrap();
+    assert_eq!([&cleared, &deleted, &forgotten].map(left_over), [(0, 0); 3]);
+}
+
+#[test]
+fn a_value_that_an_earlier_format_kept_whole_is_read_and_becomes_pages() {
+    let (store, value) = (Arc::new(MemoryStore::new()), noise(BLOB, 0));
+    let earlier = open_with(&store, 1, usize::MAX);
+    set(&earlier, value.clone());
+    assert_eq!(left_over(&earlier), (0, 0));
+    let later = open_with(&store, 2, 1_000);
+    let digest = later.digest(REGION);
+    assert_eq!(get(&later), Some(value.clone()));
+    assert_eq!(left_over(&later), (0, 1));
+    assert_eq!((get(&later), later.digest(REGION)), (Some(value), digest));
+}

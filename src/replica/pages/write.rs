@@ -1,0 +1,230 @@
+//! Storing the large texts of a cell, and freeing those that it no longer has.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::blob::{Blob, BlobTable};
+use super::layout::{
+    self, PAGE_BYTES, PageRows, PageSource, SECTOR_BYTES, deleted_key, page_key, sector_key,
+};
+use super::{Pages, may_be_paged};
+use crate::causality::text::{Extent, LargeText, Paged, Patch, lay_over};
+use crate::causality::{Cell, Dot, Text};
+use crate::model::Fault;
+use crate::model::text::load_open;
+use crate::storage::{Change, Space};
+
+/// A text of up to so many pages, and without sectors, is removed in the batch that deletes it.
+const REMOVED_AT_ONCE: usize = 128;
+
+/// What one submission changes of pages and blobs. Nothing of it counts before [`Pages::submitted`].
+#[derive(Default)]
+pub(in crate::replica) struct PageChanges {
+    pub(super) rows: PageRows,
+    pub(super) adopted: Vec<Arc<Blob>>,
+    pub(super) released: Vec<u64>,
+    /// Texts whose rows are left to [`Pages::reclaim`].
+    pub(super) deleted: Vec<u64>,
+}
+
+impl PageChanges {
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.adopted.is_empty() && self.released.is_empty()
+    }
+
+    /// The changes for the store.
+    pub fn changes(&self) -> impl Iterator<Item = Change> {
+        self.rows.iter().map(|(key, value)| Change {
+            space: Space::Pages,
+            key: key.clone(),
+            value: value.clone(),
+        })
+    }
+
+    /// Frees all texts of a stored cell.
+    pub fn free_all(&mut self, stored: &Cell) {
+        let all = stored.texts().filter_map(Text::paged);
+        all.for_each(|paged| self.free(paged));
+    }
+
+    fn free(&mut self, paged: &Paged) {
+        self.released
+            .extend(paged.extents.iter().map(|extent| extent.blob));
+        if paged.has_sectors || paged.has_pages && paged.len > REMOVED_AT_ONCE * PAGE_BYTES {
+            self.rows.insert(deleted_key(paged.id), Some(Bytes::new()));
+            self.deleted.push(paged.id);
+        } else if paged.has_pages {
+            let pages = (0..paged.len).step_by(PAGE_BYTES);
+            self.rows
+                .extend(pages.map(|page| (page_key(paged.id, page), None)));
+        }
+    }
+}
+
+/// The pages as they are with some changes that are not submitted yet.
+struct Writer<'a> {
+    pages: &'a Pages,
+    changes: &'a mut PageChanges,
+}
+
+impl Pages {
+    /// Whether [`Pages::store_cell`] has anything to do for a cell, if its row had no large text.
+    pub(in crate::replica) fn concerns(&self, cell: &Cell) -> bool {
+        let is_large = |text: &Text| text.large().is_some() || text.len() > self.sizes.paged;
+        cell.texts().any(is_large)
+    }
+
+    /// Gives the texts of `cell` the form in which they are stored. `stored` is what its row has now, hidden versions
+    /// included: a version that stays keeps its pages, a patch takes over those of its base, and all others are freed.
+    pub(in crate::replica) fn store_cell(
+        &self,
+        changes: &mut PageChanges,
+        (row, stored): (&Bytes, &Cell),
+        cell: &mut Arc<Cell>,
+    ) -> Result<(), Fault> {
+        let mut going: SmallVec<[Dot; 2]> = stored.dots().filter(|it| !cell.holds(*it)).collect();
+        let mut writer = Writer {
+            pages: self,
+            changes,
+        };
+        for (dot, text) in Arc::make_mut(cell).dots_and_texts_mut() {
+            if let Some(kept) = stored.text_of(dot).filter(|kept| kept.paged().is_some()) {
+                *text = kept.clone();
+                continue;
+            }
+            let mut paged = Paged::new(self.new_id());
+            match (text.large(), may_be_paged(row)) {
+                (None, false) => continue,
+                (None, true) if text.len() <= self.sizes.paged => continue,
+                (None | Some(LargeText::Open(_)), true) => writer.write(&mut paged, 0, text)?,
+                (Some(LargeText::Patch(patch)), true) => {
+                    let base = patch.base.map(|base| {
+                        let at = going.iter().position(|dot| *dot == base);
+                        at.and_then(|at| stored.text_of(going.swap_remove(at)))
+                            .ok_or_else(|| Fault::NoBase(row.clone()))
+                    });
+                    writer.patch(&mut paged, base.transpose()?, patch)?;
+                }
+                _ => return Err(Fault::Store("the bytes of a value are missing".into())),
+            }
+            *text = LargeText::Paged(paged).into();
+        }
+        let gone = going.into_iter().filter_map(|dot| stored.text_of(dot));
+        gone.filter_map(Text::paged)
+            .for_each(|paged| changes.free(paged));
+        Ok(())
+    }
+}
+
+impl Writer<'_> {
+    fn patch(
+        &mut self,
+        paged: &mut Paged,
+        base: Option<&Text>,
+        patch: &Patch,
+    ) -> Result<(), Fault> {
+        match base.map(|base| (base, base.paged())) {
+            Some((_, Some(base))) => *paged = base.clone(),
+            Some((whole, None)) => self.write(paged, 0, whole)?,
+            None => {}
+        }
+        for (offset, text) in &patch.writes {
+            self.write(paged, *offset, text)?;
+        }
+        paged.len = paged.len.max(patch.len);
+        Ok(())
+    }
+
+    /// Writes a text that is whole or open at an offset.
+    fn write(&mut self, paged: &mut Paged, offset: usize, text: &Text) -> Result<(), Fault> {
+        let len = text.len();
+        // An extent lies below all rows, so it can only be where none is.
+        if len >= self.pages.sizes.blob && offset >= paged.len {
+            let blob = self.pages.blob_of(text)?;
+            paged.extents.push(Extent {
+                offset,
+                len,
+                blob: blob.id,
+            });
+            paged.len = offset + len;
+            self.changes.adopted.push(blob);
+            return Ok(());
+        }
+        let (mut left, mut at) = (load_open(text)?, offset);
+        while !left.is_empty() {
+            let replaces_page = at.is_multiple_of(PAGE_BYTES)
+                && (left.len() >= PAGE_BYTES || at + left.len() >= paged.len);
+            let unit = if replaces_page {
+                PAGE_BYTES
+            } else {
+                SECTOR_BYTES
+            };
+            let bytes = left.split_to(left.len().min(unit - at % unit));
+            let end = at + bytes.len();
+            if replaces_page {
+                self.write_page(paged, at, bytes);
+            } else {
+                self.write_sector(paged, at, bytes)?;
+            }
+            (at, paged.len) = (end, paged.len.max(end));
+        }
+        Ok(())
+    }
+
+    fn write_page(&mut self, paged: &mut Paged, page: usize, bytes: Bytes) {
+        if paged.has_sectors {
+            let sectors = (page..paged.len.min(page + PAGE_BYTES)).step_by(SECTOR_BYTES);
+            let removed = sectors.map(|sector| (sector_key(paged.id, sector), None));
+            self.changes.rows.extend(removed);
+        }
+        self.changes
+            .rows
+            .insert(page_key(paged.id, page), Some(bytes));
+        paged.has_pages = true;
+    }
+
+    fn write_sector(&mut self, paged: &mut Paged, at: usize, bytes: Bytes) -> Result<(), Fault> {
+        let sector = at - at % SECTOR_BYTES;
+        let had = paged.len.clamp(sector, sector + SECTOR_BYTES);
+        let end = had.max(at + bytes.len());
+        let row = if bytes.len() == end - sector {
+            bytes
+        } else {
+            let mut row = Vec::with_capacity(end - sector);
+            if had > sector {
+                row.extend_from_slice(&layout::read(self, paged, sector..had)?);
+            }
+            row.resize(end - sector, 0);
+            lay_over(&mut row, sector, (at, &bytes));
+            row.into()
+        };
+        self.changes
+            .rows
+            .insert(sector_key(paged.id, sector), Some(row));
+        paged.has_sectors = true;
+        Ok(())
+    }
+}
+
+impl PageSource for Writer<'_> {
+    fn get(&self, key: &Bytes) -> Result<Option<Bytes>, Fault> {
+        match self.changes.rows.get(key) {
+            Some(row) => Ok(row.clone()),
+            None => self.pages.get(key),
+        }
+    }
+
+    fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
+        let own = self.changes.rows.range::<Bytes, _>(from..to);
+        Ok(layout::merged(self.pages.range(from, to)?, own))
+    }
+
+    fn blobs(&self) -> BlobTable {
+        let mut blobs = self.pages.blobs();
+        let adopted = self.changes.adopted.iter().cloned();
+        adopted.for_each(|blob| blobs.add(blob));
+        blobs
+    }
+}

@@ -1,0 +1,56 @@
+//! Versions as they leave this replica: no peer can read its pages, so their texts are whole or open.
+
+use bytes::Bytes;
+
+use super::region::RegionState;
+use super::{LeafRows, Replica};
+use crate::base::id::Region;
+use crate::causality::cell::texts_of;
+use crate::causality::{Cell, Text, Version};
+use crate::model::{Fault, ReadText, RowSource};
+
+impl Replica {
+    /// Gives the texts of versions of a locked region the form in which they are sent.
+    pub(super) fn make_sendable(
+        &self,
+        state: &RegionState,
+        versions: &mut [Version],
+    ) -> Result<(), Fault> {
+        let mut texts = texts_of(versions).map(|(_, text)| text);
+        texts.try_for_each(|text| self.make_text_sendable(state, text))
+    }
+
+    /// Does the same for rows that were read from the store without the lock. Their pages may have changed since, so a row
+    /// that has any is read again: a sync may send any state of a row that is not older than its clock. Blocks.
+    pub(super) fn make_rows_sendable(
+        &self,
+        region: Region,
+        rows: &mut LeafRows,
+    ) -> Result<(), Fault> {
+        for (row, cell) in rows.iter_mut().filter(|(_, cell)| cell.has_large()) {
+            *cell = self.sendable_cell(region, row)?;
+        }
+        Ok(())
+    }
+
+    fn sendable_cell(&self, region: Region, row: &Bytes) -> Result<Cell, Fault> {
+        let Some(state) = self.lock_stored(region)? else {
+            return Ok(Cell::default());
+        };
+        let mut versions = self.rows(&state).head(row)?.versions().to_vec();
+        self.make_sendable(&state, &mut versions)?;
+        Ok(Cell::of(versions))
+    }
+
+    fn make_text_sendable(&self, state: &RegionState, text: &mut Text) -> Result<(), Fault> {
+        if text.paged().is_some() {
+            let mut rows = self.rows(state);
+            *text = if text.len() < self.pages.sizes().blob {
+                rows.load_text(text)?.into()
+            } else {
+                rows.open_text(text)?
+            };
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,261 @@
+//! The receiving side of transfers.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
+
+use super::{Transfers, Turn};
+use crate::base::budget::Share;
+use crate::base::id::{NodeId, Region};
+use crate::causality::cell::texts_of;
+use crate::causality::text::{LargeText, Loan};
+use crate::causality::{Dot, Text};
+use crate::env::{CallError, blocking};
+use crate::model::text::parts_of;
+use crate::model::{Delta, Fault};
+use crate::peer::{Request, Response};
+use crate::replica::LeafRows;
+use crate::replication::repair::throttle::Work;
+
+/// Parts that are asked for ahead.
+const WINDOW: usize = 4;
+/// How many timeouts one part may take.
+const PART_TIMEOUTS: u32 = 5;
+
+/// Why something was not fetched.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TransferError {
+    /// The peer does not hand it out.
+    #[error("a transfer broke off")]
+    Broken,
+    /// This node has no room for it.
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+/// Rows that came from a peer, or go to one.
+pub trait Versions: Send {
+    /// The texts of their versions, each with its row and its dot.
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)>;
+}
+
+impl Versions for Delta {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+        self.rows.iter_mut().flat_map(|(row, change)| {
+            let row = &*row;
+            texts_of(&mut change.new).map(move |(dot, text)| (row, dot, text))
+        })
+    }
+}
+
+impl Versions for LeafRows {
+    fn texts(&mut self) -> impl Iterator<Item = (&Bytes, Dot, &mut Text)> {
+        self.iter_mut().flat_map(|(row, cell)| {
+            let row = &*row;
+            cell.dots_and_texts_mut()
+                .map(move |(dot, text)| (row, dot, text))
+        })
+    }
+}
+
+/// Tells the lender when it is dropped that no more is needed.
+struct Borrowed<'a> {
+    transfers: &'a Transfers,
+    peer: NodeId,
+    loan: Loan,
+}
+
+impl Transfers {
+    /// Fetches the lent texts of rows that a peer answered. The turn is to be kept until they are merged: patches of them
+    /// that come meanwhile wait for it.
+    pub async fn fetch_answered(
+        &self,
+        (peer, region): (NodeId, Region),
+        rows: &mut impl Versions,
+        work: Option<Work>,
+    ) -> Result<Option<Turn>, TransferError> {
+        let loans = self.borrowed(peer, rows);
+        let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has(region, *dot);
+        if !loans.iter().any(is_new) {
+            return Ok(None);
+        }
+        // A value that is being written into always differs by the patch that is on its way.
+        sleep(self.core.timeout / 10).await;
+        let lent = loans.iter().map(|(row, ..)| row.clone());
+        let mut turn = self.lines.enter(region, lent);
+        turn.wait().await;
+        self.fetch_loans(region, rows, loans, (work, false)).await?;
+        Ok(Some(turn))
+    }
+
+    /// Fetches lent texts into blobs. Unless `all` are wanted, those of versions that are known here stay lent: applying
+    /// ignores them.
+    pub async fn fetch_texts(
+        &self,
+        (peer, region): (NodeId, Region),
+        rows: &mut impl Versions,
+        all: bool,
+    ) -> Result<(), TransferError> {
+        let loans = self.borrowed(peer, rows);
+        self.fetch_loans(region, rows, loans, (None, all)).await
+    }
+
+    /// Tells a peer that the lent texts of rows are not needed.
+    pub fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
+        drop(self.borrowed(peer, rows));
+    }
+
+    /// An answer as the peer made it, but for its texts.
+    pub async fn fetch_answer(
+        &self,
+        peer: NodeId,
+        answer: Response,
+    ) -> Result<Response, TransferError> {
+        let Response::Lent(loan) = answer else {
+            return Ok(answer);
+        };
+        let (encoded, _) = Box::pin(self.fetch_message(peer, loan, true)).await?;
+        match blocking(&*self.core.env, || Response::read(encoded)).await {
+            Some(Ok(Response::Lent(_)) | Err(_)) | None => Err(TransferError::Broken),
+            Some(Ok(answer)) => Ok(answer),
+        }
+    }
+
+    /// Fetches an encoded message into memory. What `may_be_refused` must fit beside what is in flight. Also answers a
+    /// time on this node's clock before which its last part was not asked for.
+    pub async fn fetch_message(
+        &self,
+        peer: NodeId,
+        loan: Loan,
+        may_be_refused: bool,
+    ) -> Result<(Bytes, u64), TransferError> {
+        let borrowed = self.borrow(peer, loan);
+        let budget = self.core.replica.pages().budget();
+        let share: Share = if may_be_refused {
+            budget.take(loan.len).ok_or(Fault::NoMemory)?
+        } else {
+            budget.force(loan.len)
+        };
+        let mut message = Vec::new();
+        message
+            .try_reserve_exact(loan.len)
+            .map_err(|_| Fault::NoMemory)?;
+        let mut parts = std::pin::pin!(borrowed.parts());
+        let ahead = WINDOW * self.core.replica.pages().sizes().part;
+        let mut asked_ms = self.core.env.uptime_ms();
+        while let Some(part) = parts.next().await {
+            if loan.len - message.len() > ahead {
+                asked_ms = self.core.env.uptime_ms();
+            }
+            message.extend_from_slice(&part?);
+            yield_now().await;
+        }
+        Ok((share.attach(message), asked_ms))
+    }
+
+    fn borrow(&self, peer: NodeId, loan: Loan) -> Borrowed<'_> {
+        Borrowed {
+            transfers: self,
+            peer,
+            loan,
+        }
+    }
+
+    fn borrowed(&self, peer: NodeId, rows: &mut impl Versions) -> Vec<(Bytes, Dot, Borrowed<'_>)> {
+        let mut loans = Vec::new();
+        for (row, dot, text) in rows.texts() {
+            for piece in text.pieces() {
+                if let Some(LargeText::Lent(loan)) = piece.large() {
+                    loans.push((row.clone(), dot, self.borrow(peer, *loan)));
+                }
+            }
+        }
+        loans
+    }
+
+    async fn fetch_loans(
+        &self,
+        region: Region,
+        rows: &mut impl Versions,
+        loans: Vec<(Bytes, Dot, Borrowed<'_>)>,
+        (work, all): (Option<Work>, bool),
+    ) -> Result<(), TransferError> {
+        let mut fetched = BTreeMap::new();
+        for (_, dot, borrowed) in loans {
+            if all || !self.core.replica.has(region, dot) {
+                let text = self.fetch_blob(region, &borrowed, work).await?;
+                fetched.insert(borrowed.loan.number, text);
+            }
+        }
+        let mut replace = |piece: &Text| match piece.large() {
+            Some(LargeText::Lent(loan)) => Ok::<_, Infallible>(fetched.get(&loan.number).cloned()),
+            _ => Ok(None),
+        };
+        for (.., text) in rows.texts() {
+            let Ok(()) = text.replace_pieces(&mut replace);
+        }
+        Ok(())
+    }
+
+    async fn fetch_blob(
+        &self,
+        region: Region,
+        borrowed: &Borrowed<'_>,
+        work: Option<Work>,
+    ) -> Result<Text, TransferError> {
+        let (env, progress) = (&*self.core.env, &self.core.progress);
+        let (pages, len) = (self.core.replica.pages().clone(), borrowed.loan.len);
+        let begun = blocking(env, move || pages.new_blob(len)).await;
+        let mut blob = begun.ok_or(TransferError::Broken)??;
+        let mut parts = std::pin::pin!(borrowed.parts());
+        while let Some(part) = parts.next().await {
+            let part = part?;
+            // Waiting for the lender is no progress; waiting for the disk is.
+            let _under_way = progress.begin(region);
+            if let Some(work) = work {
+                self.core.throttle.take_rows(work, 0, part.len()).await;
+            }
+            let written = blocking(env, move || blob.write(&part).map(|()| blob)).await;
+            blob = written.ok_or(TransferError::Broken)??;
+        }
+        let _under_way = progress.begin(region);
+        let finished = blocking(env, move || blob.finish()).await;
+        Ok(finished.ok_or(TransferError::Broken)??)
+    }
+}
+
+impl Borrowed<'_> {
+    fn parts(&self) -> impl Stream<Item = Result<Bytes, TransferError>> {
+        let part = self.transfers.core.replica.pages().sizes().part;
+        let ranges = stream::iter(parts_of(0..self.loan.len, part));
+        ranges.map(|range| self.part(range)).buffered(WINDOW)
+    }
+
+    /// Asks once more if the link broke.
+    async fn part(&self, range: Range<usize>) -> Result<Bytes, TransferError> {
+        let (core, len) = (&self.transfers.core, range.len());
+        let request = Request::Read(self.loan.number, range);
+        let asking = async {
+            match core.env.call(self.peer, &request).await {
+                Err(CallError::NoAnswer) => core.env.call(self.peer, &request).await,
+                answer => answer,
+            }
+        };
+        match timeout(core.timeout * PART_TIMEOUTS, asking).await {
+            Ok(Ok(Response::Bytes(bytes))) if bytes.len() == len => Ok(bytes),
+            _ => Err(TransferError::Broken),
+        }
+    }
+}
+
+impl Drop for Borrowed<'_> {
+    fn drop(&mut self) {
+        let enough = Request::Enough(self.loan.number);
+        drop(self.transfers.core.env.call(self.peer, &enough));
+    }
+}

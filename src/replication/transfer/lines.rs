@@ -1,0 +1,112 @@
+//! Lines in which changes wait behind a large one, so that they still take effect in the order in which they came.
+//!
+//! Order is not needed for correctness. But a patch that overtakes its base makes its receiver fetch the whole value.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::watch;
+
+use crate::base::id::Region;
+
+/// What a line is for: a row of a region, or with an empty row the region itself.
+type Line = (Region, Bytes);
+
+/// The last turn of each line that anybody is in.
+#[derive(Default)]
+pub struct Lines {
+    last: Mutex<BTreeMap<Line, watch::Receiver<()>>>,
+    turns: AtomicUsize,
+}
+
+/// A place in some lines. Those behind it go on when it is dropped.
+pub struct Turn {
+    all: Arc<Lines>,
+    lines: SmallVec<[Line; 1]>,
+    ahead: SmallVec<[watch::Receiver<()>; 1]>,
+    own: watch::Sender<()>,
+}
+
+impl Lines {
+    /// How many turns there are in all.
+    pub fn turns(&self) -> usize {
+        self.turns.load(Ordering::Relaxed)
+    }
+
+    /// Whether anybody is in the line of a row, or with an empty row in that of a region.
+    pub fn is_taken(&self, region: Region, row: &Bytes) -> bool {
+        self.turns() > 0 && self.last.lock().contains_key(&(region, row.clone()))
+    }
+
+    /// Joins several lines at one moment, so that no two turns wait for each other.
+    pub fn enter(self: &Arc<Self>, region: Region, rows: impl Iterator<Item = Bytes>) -> Turn {
+        let mut lines: SmallVec<[Line; 1]> = rows.map(|row| (region, row)).collect();
+        lines.sort();
+        lines.dedup();
+        let (own, ended) = watch::channel(());
+        let mut last = self.last.lock();
+        let enter = |line: &Line| last.insert(line.clone(), ended.clone());
+        let ahead = lines.iter().filter_map(enter).collect();
+        self.turns.fetch_add(1, Ordering::Relaxed);
+        Turn {
+            all: self.clone(),
+            lines,
+            ahead,
+            own,
+        }
+    }
+}
+
+impl Turn {
+    /// Waits for those ahead.
+    pub async fn wait(&mut self) {
+        while let Some(ahead) = self.ahead.last_mut() {
+            // Nothing is ever sent: it ends when its turn is dropped.
+            let _ = ahead.changed().await;
+            self.ahead.pop();
+        }
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let (own, mut last) = (self.own.subscribe(), self.all.last.lock());
+        for line in &self.lines {
+            if last.get(line).is_some_and(|last| last.same_channel(&own)) {
+                last.remove(line);
+            }
+        }
+        self.all.turns.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::base::id::{Db, Partition};
+
+    #[test]
+    fn a_turn_waits_for_all_that_entered_any_of_its_lines_before() {
+        let region = Region {
+            db: Db(0),
+            partition: Partition(0),
+        };
+        let lines = Arc::new(Lines::default());
+        let enter = |rows: &[&'static str]| lines.enter(region, rows.iter().map(|it| (*it).into()));
+        let is_due = |turn: &mut Turn| turn.wait().now_or_never().is_some();
+        let (mut a, mut b, mut both) = (enter(&["a"]), enter(&["b"]), enter(&["b", "a", "b"]));
+        assert!(is_due(&mut a) && is_due(&mut b) && !is_due(&mut both));
+        drop(b);
+        assert!(!is_due(&mut both));
+        drop(a);
+        assert!(is_due(&mut both) && lines.is_taken(region, &"a".into()));
+        drop(both);
+        assert!(lines.last.lock().is_empty() && lines.turns() == 0);
+    }
+}

@@ -1,0 +1,268 @@
+//! Transfers: what is too large for one message is lent, and its receiver fetches it a part at a time.
+//!
+//! ```text
+//! a large value     stays out of its delta or answer, which names a loan ─▶ fetched into a blob ─▶ applied
+//! a large message   is replaced by one that names a loan ─▶ fetched into memory ─▶ read as if it had come whole
+//! ```
+//!
+//! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
+//! sender no memory. Each part is a sign of [progress](super::progress). A transfer that fails is a message that was lost.
+//!
+//! A peer of the first release is sent everything whole. This file is the sending side, [`fetch`] the receiving one.
+
+mod fetch;
+mod lines;
+mod loans;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{BoxFuture, FutureExt, ready};
+use tokio::time::Instant;
+
+pub use self::fetch::{TransferError, Versions};
+pub use self::lines::{Lines, Turn};
+use self::loans::{Lent, Loans, chain};
+use super::CoordinatorCore;
+use crate::base::id::{NodeId, Region};
+use crate::causality::Text;
+use crate::causality::cell::texts_of;
+use crate::causality::text::{LargeText, Loan};
+use crate::cluster::{FEATURES, TRANSFERS};
+use crate::env::{CallError, blocking};
+use crate::metrics;
+use crate::model::text::load_open;
+use crate::model::{Delta, Fault};
+use crate::peer::{Request, Response};
+
+/// For how many timeouts a loan is kept that nobody reads, and for how long while its region is busy.
+const IDLE: (u32, Duration) = (10, Duration::from_secs(600));
+
+type Call = BoxFuture<'static, Result<Response, CallError>>;
+
+/// Lends and fetches what is large.
+pub struct Transfers {
+    core: Arc<CoordinatorCore>,
+    loans: Loans,
+    /// Where changes wait behind large ones.
+    pub lines: Arc<Lines>,
+}
+
+/// The loan of a forwarded command. It ends when this is dropped: nobody waits for the command any more.
+pub(super) struct LentCommand<'a> {
+    transfers: &'a Transfers,
+    number: u64,
+}
+
+impl Transfers {
+    pub(super) fn new(core: &Arc<CoordinatorCore>) -> Arc<Transfers> {
+        Arc::new(Transfers {
+            core: core.clone(),
+            loans: Loans::default(),
+            lines: Arc::default(),
+        })
+    }
+
+    /// Whether a delta takes a peer much longer than a small one does.
+    pub fn is_large(&self, delta: &Delta) -> bool {
+        delta.weight() > self.message_bytes() || has_open(delta)
+    }
+
+    /// Sends a request that may have a delta: see [`Env::call`](crate::env::Env::call).
+    pub fn call(&self, peer: NodeId, request: &Request) -> Call {
+        let not_sent = || ready(Err(CallError::NotSent)).boxed();
+        let Some(delta) = request.delta() else {
+            return self.core.env.call(peer, request);
+        };
+        let is_patch = |(.., text): (_, _, &Text)| text.patch().is_some();
+        if delta.large_texts().any(is_patch) && !self.can(peer) {
+            return not_sent();
+        }
+        if has_open(delta) {
+            let mut request = request.clone();
+            let lent = request.delta_mut().map(|delta| {
+                let region = delta.region;
+                self.lend_texts(peer, Some(region), delta.texts().map(|(.., text)| text))
+            });
+            return match lent {
+                Some(Ok(())) => self.call(peer, &request),
+                _ => not_sent(),
+            };
+        }
+        if delta.weight() <= self.message_bytes() || !self.can(peer) {
+            return self.core.env.call(peer, request);
+        }
+        self.call_lent(peer, delta.region, request).0
+    }
+
+    /// Forwards a command. Its answer may have to be [fetched](Transfers::fetch_answer).
+    pub(super) fn forward(
+        &self,
+        peer: NodeId,
+        region: Region,
+        request: &Request,
+    ) -> (Call, Option<LentCommand<'_>>) {
+        if request.weight() <= self.message_bytes() || !self.can(peer) {
+            return (self.core.env.call(peer, request), None);
+        }
+        let (call, loan) = self.call_lent(peer, region, request);
+        let transfers = self;
+        let lent = loan.map(|Loan { number, .. }| LentCommand { transfers, number });
+        (call, lent)
+    }
+
+    /// What a peer is sent in the place of an answer.
+    pub fn to_answer(
+        &self,
+        peer: NodeId,
+        region: Option<Region>,
+        mut answer: Response,
+    ) -> Response {
+        let lent = match &mut answer {
+            Response::Row(row) => {
+                let texts = texts_of(&mut row.change.new).map(|(_, text)| text);
+                self.lend_texts(peer, region, texts)
+            }
+            Response::Compared(found) => {
+                self.lend_texts(peer, region, found.rows.texts().map(|(.., text)| text))
+            }
+            Response::LeafRows(found) => {
+                self.lend_texts(peer, region, found.rows.texts().map(|(.., text)| text))
+            }
+            _ => Ok(()),
+        };
+        if let Err(fault) = lent {
+            return Response::Refused(fault.to_string());
+        }
+        if answer.weight() <= self.message_bytes() || !self.can(peer) {
+            return answer;
+        }
+        self.core.env.step_aside();
+        let mut encoded = BytesMut::with_capacity(answer.weight());
+        answer.put(&mut encoded);
+        let text = self.counted(encoded.freeze()).into();
+        // Without a loan it goes whole: a write that was done must not be refused.
+        self.lend(text, region).map_or(answer, Response::Lent)
+    }
+
+    /// Answers a peer that fetches a range of a loan.
+    pub async fn read(&self, number: u64, range: Range<usize>) -> Response {
+        let Some(Lent { text, region, .. }) = self.loans.to_read(number) else {
+            return Response::Refused("it is not lent any more".into());
+        };
+        region.inspect(|region| self.core.progress.advance(*region));
+        metrics::TRANSFER_BYTES.add(range.len() as u64);
+        match blocking(&*self.core.env, move || text.read(range)).await {
+            Some(Ok(bytes)) => Response::Bytes(bytes),
+            Some(Err(why)) => Response::Refused(why),
+            None => Response::Refused("stopping".into()),
+        }
+    }
+
+    /// All bytes of a loan, for an observer.
+    #[cfg(feature = "sim")]
+    pub fn lent(&self, loan: Loan) -> Option<Bytes> {
+        load_open(&self.loans.to_read(loan.number)?.text).ok()
+    }
+
+    /// The peer needs no more of a loan.
+    pub fn end(&self, number: u64) {
+        if let Some(text) = self.loans.end(number) {
+            // Giving back hundreds of megabytes takes the kernel a while.
+            drop(self.core.env.block(Box::new(move || drop(text))));
+        }
+    }
+
+    /// Forgets loans that nobody reads. To be called now and then.
+    pub fn forget_idle(&self) {
+        let timeout = self.core.timeout;
+        self.loans.retain(|Lent { region, used, text }| {
+            // Its receiver may be waiting in line.
+            let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
+            match used.elapsed() {
+                idle if text.is_empty() => idle < timeout,
+                idle => idle < timeout * IDLE.0 || idle < IDLE.1 && is_busy(),
+            }
+        });
+    }
+
+    fn call_lent(&self, peer: NodeId, region: Region, request: &Request) -> (Call, Option<Loan>) {
+        self.core.env.step_aside();
+        let (own, shared) = (|bytes| self.counted(bytes), self.message_bytes());
+        let Some(loan) = self.lend(chain(request.pieces(FEATURES, shared, own)), Some(region))
+        else {
+            return (ready(Err(CallError::NotSent)).boxed(), None);
+        };
+        let is_delta = request.delta().is_some();
+        let lent = Request::Lent {
+            loan,
+            region,
+            is_delta,
+        };
+        (self.core.env.call(peer, &lent), Some(loan))
+    }
+
+    /// Replaces the open pieces of texts by loans, or by their bytes for a peer that cannot fetch any.
+    fn lend_texts<'a>(
+        &self,
+        peer: NodeId,
+        region: Option<Region>,
+        mut texts: impl Iterator<Item = &'a mut Text>,
+    ) -> Result<(), Fault> {
+        let mut lend = |piece: &Text| match piece.large() {
+            Some(LargeText::Open(_)) if self.can(peer) => {
+                let loan = self.lend(piece.clone(), region);
+                let loan = loan.ok_or_else(|| Fault::Busy("too much is lent".into()))?;
+                Ok(Some(LargeText::Lent(loan).into()))
+            }
+            Some(LargeText::Open(_)) => {
+                self.core.env.step_aside();
+                load_open(piece).map(|bytes| Some(bytes.into()))
+            }
+            _ => Ok(None),
+        };
+        texts.try_for_each(|text| text.replace_pieces(&mut lend))
+    }
+
+    /// The number is random, so that a peer that asks for a loan from before a restart does not get another one.
+    fn lend(&self, text: Text, region: Option<Region>) -> Option<Loan> {
+        self.loans.lend(self.core.env.random(), text, region)
+    }
+
+    /// Counts bytes as in flight that were encoded here.
+    fn counted(&self, bytes: Bytes) -> Bytes {
+        let budget = self.core.replica.pages().budget();
+        budget.force(bytes.len()).attach(bytes)
+    }
+
+    fn message_bytes(&self) -> usize {
+        self.core.replica.pages().sizes().message
+    }
+
+    /// Whether a peer fetches what is lent. A node that was removed is not known to.
+    pub fn can(&self, peer: NodeId) -> bool {
+        let view = self.core.view.load();
+        view.can(peer, TRANSFERS) && view.can(view.me, TRANSFERS)
+    }
+}
+
+impl LentCommand<'_> {
+    /// When the peer last fetched a part of it.
+    pub fn last_read(&self) -> Option<Instant> {
+        self.transfers.loans.used(self.number)
+    }
+}
+
+impl Drop for LentCommand<'_> {
+    fn drop(&mut self) {
+        self.transfers.end(self.number);
+        self.transfers.loans.remove(self.number);
+    }
+}
+
+fn has_open(delta: &Delta) -> bool {
+    let mut pieces = delta.large_texts().flat_map(|(.., text)| text.pieces());
+    pieces.any(|piece| matches!(piece.large(), Some(LargeText::Open(_))))
+}

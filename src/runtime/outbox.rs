@@ -1,0 +1,79 @@
+//! Frames that wait to be written to a peer. They leave in batches of a bounded size, and a ping or its answer goes before
+//! all batches that wait: a node must not be taken for dead because it was given much to do.
+
+use std::collections::VecDeque;
+
+use bytes::BytesMut;
+
+use crate::peer::frame::put_frame;
+
+/// A batch is closed at this size.
+const BATCH_BYTES: usize = 128 << 10;
+
+/// Encoded frames, oldest first.
+#[derive(Default)]
+pub(super) struct Outbox {
+    urgent: BytesMut,
+    /// Each with the id of its last frame.
+    closed: VecDeque<(BytesMut, u64)>,
+    closed_bytes: usize,
+    open: (BytesMut, u64),
+}
+
+impl Outbox {
+    /// Adds the frame whose body `write` appends.
+    pub fn push(&mut self, id: u64, is_urgent: bool, write: impl FnOnce(&mut BytesMut)) {
+        if is_urgent && !self.closed.is_empty() {
+            return put_frame(&mut self.urgent, id, write);
+        }
+        put_frame(&mut self.open.0, id, write);
+        self.open.1 = id;
+        if self.open.0.len() >= BATCH_BYTES {
+            self.closed_bytes += self.open.0.len();
+            self.closed.push_back(std::mem::take(&mut self.open));
+        }
+    }
+
+    /// What is to be written next, and the id of its last frame; 0 for frames that went ahead.
+    pub fn take(&mut self) -> (BytesMut, u64) {
+        if !self.urgent.is_empty() {
+            return (std::mem::take(&mut self.urgent), 0);
+        }
+        let closed = self.closed.pop_front();
+        closed
+            .inspect(|(batch, _)| self.closed_bytes -= batch.len())
+            .unwrap_or_else(|| std::mem::take(&mut self.open))
+    }
+
+    /// The bytes that wait.
+    pub fn len(&self) -> usize {
+        self.urgent.len() + self.closed_bytes + self.open.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BufMut;
+
+    use super::*;
+    use crate::peer::frame::take_frame;
+
+    #[test]
+    fn an_urgent_frame_overtakes_a_backlog_and_nothing_else() {
+        let order = |size: usize| {
+            let (mut outbox, mut wire) = (Outbox::default(), BytesMut::new());
+            (1..=4).for_each(|id| outbox.push(id, id == 3, |out| out.put_bytes(0, size)));
+            while !outbox.is_empty() {
+                wire.unsplit(outbox.take().0);
+            }
+            let frames = std::iter::from_fn(|| take_frame(&mut wire).unwrap());
+            frames.map(|frame| frame.id).collect::<Vec<_>>()
+        };
+        assert_eq!(order(100), [1, 2, 3, 4]);
+        assert_eq!(order(BATCH_BYTES), [3, 1, 2, 4]);
+    }
+}

@@ -1,0 +1,49 @@
+//! What a message would be if nothing in it were lent: the oracle sees deltas whole, however they travel.
+
+use std::convert::Infallible;
+
+use parking_lot::Mutex;
+
+use super::oracle::Oracle;
+use crate::causality::Text;
+use crate::causality::text::{LargeText, Patch};
+use crate::model::Delta;
+use crate::node::Node;
+use crate::peer::Request;
+use crate::replication::transfer::Versions;
+
+/// Shows the oracle the delta of a request that leaves a node, if it has one.
+pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
+    let transfers = &node.coordinator.transfers;
+    if let Request::Lent { loan, .. } = request
+        && let Some(Ok(lent)) = transfers.lent(*loan).map(Request::read)
+    {
+        return show_delta(oracle, at_ms, node, &lent);
+    }
+    let Some(mut delta) = request.delta().cloned() else {
+        return;
+    };
+    let mut fetch = |piece: &Text| match piece.large() {
+        Some(LargeText::Lent(loan)) => Ok::<_, Infallible>(transfers.lent(*loan).map(Text::from)),
+        _ => Ok(None),
+    };
+    for (.., text) in delta.texts() {
+        let Ok(()) = text.replace_pieces(&mut fetch);
+    }
+    let is_repair = matches!(request, Request::Apply { term: None, .. });
+    let actor = node.replica().actor();
+    oracle.lock().sees_delta(at_ms, actor, &delta, is_repair);
+}
+
+/// Takes the bases out of a delta's patches, for a planted bug.
+pub(super) fn forget_bases(delta: &mut Delta) {
+    for (.., text) in delta.texts() {
+        if let Some(patch) = text.patch().cloned() {
+            *text = LargeText::Patch(Patch {
+                base: None,
+                ..patch
+            })
+            .into();
+        }
+    }
+}

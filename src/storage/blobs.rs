@@ -1,0 +1,303 @@
+//! Blobs: bytes too many for a row, each in a file of its own that is written once and then only read.
+//!
+//! ```text
+//! blobs/<id in hex>    blocks of 4,096 bytes, the last one shorter; each followed by its xxh3 (8 bytes)
+//! ```
+//!
+//! Through the write-ahead log and the tables such bytes would be written at least twice, hold up all other writes
+//! meanwhile, and stay on disk long after their deletion. A checksum is keyed with the blob's id and the block's number, so
+//! a block in the wrong place does not check. A blob is synced before a row may name it. Which blobs are in use is for the
+//! caller to know.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::StoreError;
+use super::format::sync_dir;
+use super::room::Room;
+
+const BLOCK: usize = 4096;
+const SUM: usize = 8;
+/// Bytes that are written between two syncs. One sync of everything would hold up the
+/// file system's journal, and the write-ahead log with it.
+const SYNCED_EVERY: u64 = 8 << 20;
+
+/// The blobs of a store. All methods may block on a disk, and a failure concerns that blob alone.
+pub trait Blobs: Send + Sync {
+    /// Begins a blob of `len` bytes under an id that was never used.
+    fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError>;
+
+    /// Some bytes of a finished blob. It is an error if it does not have them all.
+    fn read(&self, id: u64, range: Range<usize>) -> Result<Bytes, StoreError>;
+
+    /// Deletes a blob, finished or not, if it is there.
+    fn remove(&self, id: u64) -> Result<(), StoreError>;
+
+    /// The ids of all blobs.
+    fn list(&self) -> Result<Vec<u64>, StoreError>;
+}
+
+/// A blob that is being written.
+pub trait BlobWriter: Send {
+    /// Appends bytes.
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError>;
+
+    /// Makes the blob survive the machine.
+    fn finish(self: Box<Self>) -> Result<(), StoreError>;
+}
+
+/// The blobs in a directory.
+#[derive(Debug)]
+pub(super) struct BlobFiles {
+    dir: PathBuf,
+    bytes: Arc<AtomicU64>,
+}
+
+struct FileWriter {
+    file: File,
+    dir: PathBuf,
+    id: u64,
+    blocks: u64,
+    /// Bytes that do not fill a block yet.
+    rest: Vec<u8>,
+    unsynced: u64,
+    all_bytes: Arc<AtomicU64>,
+}
+
+impl BlobFiles {
+    /// Takes up the blobs in `dir`, which exists.
+    pub fn open(dir: PathBuf) -> io::Result<BlobFiles> {
+        let mut bytes = 0;
+        for entry in fs::read_dir(&dir)? {
+            bytes += entry?.metadata()?.len();
+        }
+        let bytes = Arc::new(AtomicU64::new(bytes));
+        Ok(BlobFiles { dir, bytes })
+    }
+
+    /// Bytes of all files.
+    pub fn disk_bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    fn path(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("{id:016x}"))
+    }
+
+    /// The blocks that `range` lies in, with their checksums.
+    fn read_blocks(&self, id: u64, range: &Range<usize>) -> io::Result<Vec<u8>> {
+        let file = File::open(self.path(id))?;
+        let (first, end) = (range.start / BLOCK, range.end.div_ceil(BLOCK));
+        let mut raw = vec![0; (end - first) * (BLOCK + SUM)];
+        let mut filled = 0;
+        while filled < raw.len() {
+            let at = first * (BLOCK + SUM) + filled;
+            match file.read_at(&mut raw[filled..], at as u64)? {
+                0 => break,
+                read => filled += read,
+            }
+        }
+        raw.truncate(filled);
+        Ok(raw)
+    }
+}
+
+impl Blobs for BlobFiles {
+    fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError> {
+        // A full disk would end the write-ahead log, and all other writes with it.
+        if let Ok(Room { free, size }) = Room::at(&self.dir)
+            && free.saturating_sub(len as u64) < (size / 20).min(1 << 30)
+        {
+            let why = format!("the disk has no room for a value of {len} bytes");
+            return Err(StoreError::NoRoom(why.into()));
+        }
+        let file = File::create_new(self.path(id)).map_err(unwritten)?;
+        Ok(Box::new(FileWriter {
+            file,
+            dir: self.dir.clone(),
+            id,
+            blocks: 0,
+            rest: Vec::new(),
+            unsynced: 0,
+            all_bytes: self.bytes.clone(),
+        }))
+    }
+
+    fn read(&self, id: u64, range: Range<usize>) -> Result<Bytes, StoreError> {
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        let damaged = |why: &str| StoreError::Damaged(format!("blob {id:016x}: {why}").into());
+        let mut raw = self
+            .read_blocks(id, &range)
+            .map_err(|error| damaged(&error.to_string()))?;
+        let mut len = 0;
+        for (at, number) in (0..raw.len())
+            .step_by(BLOCK + SUM)
+            .zip(range.start as u64 / BLOCK as u64..)
+        {
+            let block = &raw[at..raw.len().min(at + BLOCK + SUM)];
+            let data = match block.split_last_chunk() {
+                Some((data, sum)) if *sum == checksum(id, number, data) => data.len(),
+                _ => return Err(damaged("a block does not match its checksum")),
+            };
+            raw.copy_within(at..at + data, len);
+            len += data;
+        }
+        let skipped = range.start % BLOCK;
+        if len < skipped + range.len() {
+            return Err(damaged("it is too short"));
+        }
+        Ok(Bytes::from(raw).slice(skipped..skipped + range.len()))
+    }
+
+    fn remove(&self, id: u64) -> Result<(), StoreError> {
+        let path = self.path(id);
+        let len = match fs::metadata(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            found => found.map_err(unwritten)?.len(),
+        };
+        fs::remove_file(&path).map_err(unwritten)?;
+        let less = |bytes: u64| Some(bytes.saturating_sub(len));
+        let _ = self
+            .bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+        Ok(())
+    }
+
+    fn list(&self) -> Result<Vec<u64>, StoreError> {
+        let unread = |error: io::Error| StoreError::Damaged(format!("blobs: {error}").into());
+        let mut ids = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(unread)? {
+            let name = entry.map_err(unread)?.file_name();
+            let name = name.to_str().filter(|name| name.len() == 16);
+            ids.extend(name.and_then(|name| u64::from_str_radix(name, 16).ok()));
+        }
+        Ok(ids)
+    }
+}
+
+impl FileWriter {
+    fn put_block(&mut self, data: &[u8], out: &mut Vec<u8>) {
+        out.extend_from_slice(data);
+        out.extend_from_slice(&checksum(self.id, self.blocks, data));
+        self.blocks += 1;
+    }
+
+    fn append(&mut self, out: &[u8]) -> io::Result<()> {
+        self.all_bytes
+            .fetch_add(out.len() as u64, Ordering::Relaxed);
+        self.file.write_all(out)?;
+        self.unsynced += out.len() as u64;
+        if self.unsynced >= SYNCED_EVERY {
+            self.unsynced = 0;
+            self.file.sync_data()?;
+        }
+        Ok(())
+    }
+}
+
+impl BlobWriter for FileWriter {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), StoreError> {
+        let mut out = Vec::with_capacity((bytes.len() / BLOCK + 1) * (BLOCK + SUM));
+        let (filling, bytes) = bytes.split_at(bytes.len().min(BLOCK - self.rest.len()));
+        self.rest.extend_from_slice(filling);
+        if self.rest.len() == BLOCK {
+            let mut block = std::mem::take(&mut self.rest);
+            self.put_block(&block, &mut out);
+            let blocks = bytes.chunks_exact(BLOCK);
+            block.clear();
+            block.extend_from_slice(blocks.remainder());
+            self.rest = block;
+            blocks.for_each(|block| self.put_block(block, &mut out));
+        }
+        self.append(&out).map_err(unwritten)
+    }
+
+    fn finish(mut self: Box<Self>) -> Result<(), StoreError> {
+        let (rest, mut out) = (std::mem::take(&mut self.rest), Vec::new());
+        if !rest.is_empty() {
+            self.put_block(&rest, &mut out);
+        }
+        self.append(&out)
+            .and_then(|()| self.file.sync_data())
+            .and_then(|()| sync_dir(&self.dir))
+            .map_err(unwritten)
+    }
+}
+
+fn checksum(id: u64, block: u64, data: &[u8]) -> [u8; SUM] {
+    xxh3_64_with_seed(data, id ^ block.rotate_left(40)).to_be_bytes()
+}
+
+fn unwritten(error: io::Error) -> StoreError {
+    StoreError::NoRoom(format!("a large value cannot be written: {error}").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn written(dir: &tempfile::TempDir, pieces: &[usize]) -> (BlobFiles, Vec<u8>) {
+        let blobs = BlobFiles::open(dir.path().to_owned()).unwrap();
+        let all: Vec<u8> = (0..pieces.iter().sum())
+            .map(|at: usize| (at % 251) as u8)
+            .collect();
+        let mut writer = blobs.create(7, all.len()).unwrap();
+        let mut left = &all[..];
+        for piece in pieces {
+            writer.write(left.split_off(..*piece).unwrap()).unwrap();
+        }
+        writer.finish().unwrap();
+        (blobs, all)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn any_range_of_a_blob_is_what_was_written(
+            pieces in prop::collection::vec(prop_oneof![0..9usize, Just(BLOCK), 0..3 * BLOCK], 1..6),
+            ends: [prop::sample::Index; 2],
+        ) {
+            let dir = tempfile::tempdir().unwrap();
+            let (blobs, all) = written(&dir, &pieces);
+            let [one, other] = ends.map(|end| end.index(all.len() + 1));
+            let range = one.min(other)..one.max(other);
+            prop_assert_eq!(blobs.read(7, range.clone()).unwrap(), &all[range]);
+            prop_assert_eq!(blobs.read(7, 0..all.len()).unwrap(), &all[..]);
+            prop_assert!(blobs.read(7, 0..all.len() + 1).is_err());
+        }
+    }
+
+    #[test]
+    fn a_flipped_bit_spoils_its_block_and_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let (blobs, all) = written(&dir, &[3 * BLOCK]);
+        let mut raw = fs::read(blobs.path(7)).unwrap();
+        raw[BLOCK + SUM + 5] ^= 1;
+        fs::write(blobs.path(7), raw).unwrap();
+        assert_eq!(blobs.read(7, 0..BLOCK).unwrap(), all[..BLOCK]);
+        let spoiled = blobs.read(7, BLOCK - 1..BLOCK + 1);
+        assert!(matches!(spoiled, Err(StoreError::Damaged(_))));
+    }
+
+    #[test]
+    fn a_removed_blob_is_neither_listed_nor_counted() {
+        let dir = tempfile::tempdir().unwrap();
+        let (blobs, _) = written(&dir, &[10]);
+        assert_eq!((blobs.list(), blobs.disk_bytes()), (Ok(vec![7]), 18));
+        blobs.remove(7).and(blobs.remove(7)).unwrap();
+        assert_eq!((blobs.list(), blobs.disk_bytes()), (Ok(Vec::new()), 0));
+    }
+}

@@ -1,0 +1,186 @@
+//! Reading through the layers of the store on disk: memtables, newest first, over the tables.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::storage::memtable::{Memtable, Rows, RowsBack};
+use crate::storage::tables::FrozenTables;
+use crate::storage::wal::Sealed;
+use crate::storage::{Frozen, Space, StoreError};
+
+/// Rows in memory.
+pub(super) struct Layers {
+    /// Of the segment that is being written.
+    pub active: Memtable,
+    /// The staged file that this segment begins with.
+    pub staged: Option<u64>,
+    /// Of full segments, oldest first.
+    pub sealed: Vec<Arc<Sealed>>,
+}
+
+/// One space of all layers at one moment.
+pub(super) struct FrozenLayers {
+    space: Space,
+    /// Newest first.
+    memtables: Vec<Memtable>,
+    tables: FrozenTables,
+}
+
+impl FrozenLayers {
+    pub fn new(space: Space, layers: &Layers, tables: FrozenTables) -> FrozenLayers {
+        let sealed = layers.sealed.iter().rev().map(|sealed| &*sealed.memtable);
+        let memtables = std::iter::once(&layers.active).chain(sealed);
+        FrozenLayers {
+            space,
+            memtables: memtables.map(|rows| rows.copy_of(space)).collect(),
+            tables,
+        }
+    }
+}
+
+impl Frozen for FrozenLayers {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let mut memtables = self.memtables.iter();
+        match memtables.find_map(|rows| rows.get(self.space, key)) {
+            Some(row) => Ok(row.value()),
+            None => self.tables.get(key),
+        }
+    }
+
+    fn range(&self, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let memtables = self.memtables.iter();
+        let layers = memtables.map(|rows| rows.range(self.space, from, to));
+        Merged::new(layers.collect(), self.tables.rows(from, to)).collect()
+    }
+}
+
+impl Layers {
+    /// What is known of a row without the tables: its value, or that it is removed.
+    pub fn get(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        let sealed = || {
+            self.sealed
+                .iter()
+                .rev()
+                .find_map(|sealed| sealed.memtable.get(space, key))
+        };
+        self.active
+            .get(space, key)
+            .or_else(sealed)
+            .map(|row| row.value())
+    }
+
+    /// The rows of a range, newest layer first.
+    pub fn range(&self, space: Space, from: &[u8], to: &[u8]) -> Vec<Rows> {
+        let sealed = self.sealed.iter().rev().map(|sealed| &*sealed.memtable);
+        std::iter::once(&self.active)
+            .chain(sealed)
+            .map(|memtable| memtable.range(space, from, to))
+            .collect()
+    }
+}
+
+/// Rows of all layers and the tables in order: of one key the newest counts.
+pub(super) struct Merged<I> {
+    layers: Vec<Rows>,
+    next: Option<Result<(Bytes, Bytes), StoreError>>,
+    stored: I,
+}
+
+impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged<I> {
+    type Item = Result<(Bytes, Bytes), StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            // Of equal keys the first, which is the newest.
+            let newest = self
+                .layers
+                .iter()
+                .filter_map(Rows::peek)
+                .min_by(|a, b| a.key().cmp(b.key()))
+                .cloned();
+            let Some(row) = newest else {
+                return self.take_stored();
+            };
+            match &self.next {
+                Some(Err(_)) => return self.take_stored(),
+                Some(Ok((key, _))) if key[..] < *row.key() => return self.take_stored(),
+                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
+                _ => {}
+            }
+            let alike =
+                |rows: &&mut Rows| rows.peek().is_some_and(|other| other.key() == row.key());
+            self.layers.iter_mut().filter(alike).for_each(Rows::advance);
+            if let Some(value) = row.value() {
+                return Some(Ok((row.key_bytes(), value)));
+            }
+        }
+    }
+}
+
+impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<I> {
+    /// Takes the layers newest first.
+    pub fn new(layers: Vec<Rows>, mut stored: I) -> Self {
+        Merged {
+            layers,
+            next: stored.next(),
+            stored,
+        }
+    }
+
+    fn take_stored(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
+        std::mem::replace(&mut self.next, self.stored.next())
+    }
+}
+
+/// [`Merged`] from the end.
+pub(super) struct MergedBack<I> {
+    layers: Vec<RowsBack>,
+    next: Option<Result<(Bytes, Bytes), StoreError>>,
+    stored: I,
+}
+
+impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for MergedBack<I> {
+    type Item = Result<(Bytes, Bytes), StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            // Of equal keys the last is taken for the greatest: so the newest layer is asked last.
+            let heads = self.layers.iter().rev().filter_map(RowsBack::peek);
+            let newest = heads.max_by(|a, b| a.key().cmp(b.key())).cloned();
+            let Some(row) = newest else {
+                return self.take_stored();
+            };
+            match &self.next {
+                Some(Err(_)) => return self.take_stored(),
+                Some(Ok((key, _))) if key[..] > *row.key() => return self.take_stored(),
+                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
+                _ => {}
+            }
+            let alike =
+                |rows: &&mut RowsBack| rows.peek().is_some_and(|other| other.key() == row.key());
+            self.layers
+                .iter_mut()
+                .filter(alike)
+                .for_each(RowsBack::advance);
+            if let Some(value) = row.value() {
+                return Some(Ok((row.key_bytes(), value)));
+            }
+        }
+    }
+}
+
+impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
+    /// Takes the layers newest first.
+    pub fn new(layers: Vec<RowsBack>, mut stored: I) -> Self {
+        MergedBack {
+            layers,
+            next: stored.next(),
+            stored,
+        }
+    }
+
+    fn take_stored(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
+        std::mem::replace(&mut self.next, self.stored.next())
+    }
+}

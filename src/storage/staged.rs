@@ -1,0 +1,117 @@
+//! Staged batches: those so large that writing them into the write-ahead log would hold up all other writers.
+//!
+//! The caller's thread sorts such a batch, writes it into a file beside the segments, syncs that and builds its memtable.
+//! The commit is then a small frame that names the file, at the beginning of a new segment:
+//!
+//! ```text
+//! journal/staged-<number>    one frame, as in a segment, with the number for its salt
+//! the frame that commits it  first row: the reserved key of the space `node` → number (8 bytes)
+//! ```
+//!
+//! The file goes with that segment. One that no frame names was never committed, and is deleted when the store is opened.
+
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::{Bytes, BytesMut};
+
+use super::format::sync_dir;
+use super::memtable::{Memtable, Row};
+use super::{Batch, Change, RESERVED_KEY, Space, segment};
+
+const PREFIX: &str = "staged-";
+/// Bytes that are written between two syncs, so that no single one holds up the file system for long.
+const SYNCED_EVERY: usize = 8 << 20;
+
+/// A batch that [`Store::stage`](super::Store::stage) has prepared. Nothing of it is stored before it is written.
+#[derive(Debug)]
+pub struct Staged(pub(super) Stage);
+
+#[derive(Debug)]
+pub(super) enum Stage {
+    /// Nothing was prepared.
+    Plain(Batch),
+    File(Box<StagedFile>),
+}
+
+/// A synced file of rows, and their memtable.
+#[derive(Debug)]
+pub(super) struct StagedFile {
+    pub number: u64,
+    pub bytes: u64,
+    pub memtable: Memtable,
+}
+
+impl StagedFile {
+    /// Writes checked changes into a new file in `dir`.
+    pub fn write(dir: &Path, batch: Batch) -> io::Result<StagedFile> {
+        let number = RandomState::new().hash_one(batch.len());
+        let mut frame = BytesMut::with_capacity(segment::frame_len(&batch));
+        segment::put_frame(&mut frame, number, 0, 0, &batch);
+        drop(batch);
+        let (frame, path) = (frame.freeze(), path_of(dir, number));
+        let written = File::create_new(&path).and_then(|mut file| {
+            for part in frame.chunks(SYNCED_EVERY) {
+                file.write_all(part)?;
+                file.sync_data()?;
+            }
+            sync_dir(dir)
+        });
+        if let Err(error) = written {
+            // Otherwise it goes at the next opening.
+            let _ = fs::remove_file(&path);
+            return Err(error);
+        }
+        let mut memtable = Memtable::default();
+        let rows = frame.slice(segment::FRAME_BYTES..);
+        segment::read_rows(&rows, |space, row| memtable.put(space, row))
+            .map_err(io::Error::other)?;
+        Ok(StagedFile {
+            number,
+            bytes: frame.len() as u64,
+            memtable,
+        })
+    }
+
+    /// The row that names the file in the frame that commits it.
+    pub fn mention(&self) -> Change {
+        let key = Bytes::from_static(&RESERVED_KEY);
+        Change::put(Space::Node, key, self.number.to_be_bytes().to_vec())
+    }
+}
+
+/// The number of the file that a row of a frame names, if it names one.
+pub(super) fn mentioned(space: Space, row: &Row) -> Option<u64> {
+    let value = (space == Space::Node && row.key() == RESERVED_KEY).then(|| row.value())??;
+    Some(u64::from_be_bytes(value[..].try_into().ok()?))
+}
+
+/// Puts the rows of a committed file into a memtable; answers its bytes.
+pub(super) fn replay(dir: &Path, number: u64, memtable: &mut Memtable) -> io::Result<u64> {
+    let raw = Bytes::from(fs::read(path_of(dir, number))?);
+    let frame = segment::frame_at(&raw, 0, number)
+        .ok_or_else(|| io::Error::other("a staged batch does not match its checksum"))?;
+    segment::read_rows(&frame.rows, |space, row| memtable.put(space, row))
+        .map_err(io::Error::other)?;
+    Ok(raw.len() as u64)
+}
+
+/// The files in `dir` that are none of `committed`.
+pub(super) fn others(dir: &Path, committed: &[u64]) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let is_staged = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        let path = entry.path();
+        if is_staged && !committed.iter().any(|kept| path_of(dir, *kept) == path) {
+            paths.push(path);
+        }
+    }
+    Ok(paths)
+}
+
+pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{PREFIX}{number:016x}"))
+}

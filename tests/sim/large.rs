@@ -1,0 +1,128 @@
+//! Values that take many timeouts to travel: parts are tiny here, and each takes a round trip.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use redynamo::base::id::Db;
+use redynamo::commands::core::session::Quorum;
+use redynamo::commands::resolve;
+use redynamo::model::TextSizes;
+use redynamo::replication::Task;
+use redynamo::resp::{Arguments, Reply};
+use redynamo::sim::config::Weather;
+use redynamo::sim::world::Crash;
+use redynamo::sim::{SimConfig, World};
+use tokio::time::{Instant, sleep};
+
+use super::scenarios::{config, coordinated_by, send, started};
+use super::simulate;
+
+const LEN: usize = 30_000;
+
+/// Three nodes, a key that node 1 coordinates, and a small key in the same partition.
+async fn slow_cluster(seed: u64) -> (Arc<World>, String, String) {
+    let text_sizes = TextSizes {
+        edited: 100,
+        paged: 100,
+        blob: 1_000,
+        message: 1_000,
+        part: 16,
+    };
+    let config = SimConfig {
+        text_sizes,
+        ..config(3, 3, 8)
+    };
+    let world = started(config, seed).await;
+    world.net.set_weather(Weather {
+        delay_ms: 20,
+        ..Weather::default()
+    });
+    let key = coordinated_by(&world, 1).next().unwrap();
+    let small = format!("{{{key}}}small");
+    (world, key, small)
+}
+
+fn value() -> Bytes {
+    (0..LEN).map(|at| (at % 251) as u8).collect()
+}
+
+/// Sets the large value through node 0, however long that takes.
+async fn set_large(world: Arc<World>, key: String) -> Reply {
+    let args: Arguments = ["SET".into(), key.into(), value()].into_iter().collect();
+    let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
+    let coordinator = world.node(0).unwrap().0.coordinator.clone();
+    coordinator.run(task).await.reply
+}
+
+#[test]
+fn a_write_that_travels_for_many_timeouts_is_acknowledged_and_holds_up_no_other() {
+    for seed in 0..3 {
+        simulate(async {
+            let (world, key, small) = slow_cluster(seed).await;
+            let (began, timeout) = (Instant::now(), world.config.options.peer_timeout);
+            let large = tokio::spawn(set_large(world.clone(), key.clone()));
+            while !large.is_finished() {
+                let asked = Instant::now();
+                assert!(!send(&world, 2, &format!("INCR {small}")).await.is_error());
+                assert!(asked.elapsed() < timeout / 4, "{:?}", asked.elapsed());
+            }
+            assert_eq!(large.await.unwrap(), Reply::ok());
+            assert!(began.elapsed() > timeout * 10, "{:?}", began.elapsed());
+            let length = send(&world, 2, &format!("STRLEN {key}")).await;
+            assert_eq!(length, Reply::Int(LEN as i64));
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn a_transfer_that_stands_still_is_given_up() {
+    simulate(async {
+        let (world, key, _) = slow_cluster(0).await;
+        let large = tokio::spawn(set_large(world.clone(), key));
+        let timeout = world.config.options.peer_timeout;
+        sleep(timeout * 3).await;
+        world.set_paused(1, true);
+        let stopped = Instant::now();
+        assert!(large.await.unwrap().is_error());
+        assert!(stopped.elapsed() < timeout * 3, "{:?}", stopped.elapsed());
+        world.end();
+    });
+}
+
+/// Fetching the value takes longer than the pause between two patches. A replica that dropped those that come meanwhile
+/// would never have the base of the next one.
+#[test]
+fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
+    simulate(async {
+        let (world, key, _) = slow_cluster(1).await;
+        world.crash(2, Crash::Kill);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(set_large(world.clone(), key.clone()).await, Reply::ok());
+        world.start(2);
+        let mut wanted = value().to_vec();
+        let mut patch = async |at: usize, prefix: &str| {
+            wanted[at] = b'x';
+            send(&world, 1, &format!("{prefix}SETRANGE {key} {at} x")).await
+        };
+        for at in 0..600 {
+            assert!(!patch(at * 7, "").await.is_error());
+        }
+        let asked = Instant::now();
+        assert!(!patch(1, "DYNAMO.WITH W 3 ").await.is_error());
+        assert!(asked.elapsed() < world.config.options.peer_timeout / 4);
+        let region = world
+            .node(2)
+            .unwrap()
+            .0
+            .coordinator
+            .region_of(Db(0), key.as_bytes());
+        let node = world.node(2).unwrap().0;
+        let held = node
+            .replica()
+            .view(region, 0, |view| view.text(key.as_bytes()));
+        assert!(held.unwrap().unwrap() == wanted);
+        world.end();
+    });
+}
