@@ -323,6 +323,12 @@ impl<'a> Draft<'a> {
         Ok(self.row(key)?.cell.clone())
     }
 
+    /// The cell of `key` as it is stored. Reading it does not make the command conditional.
+    pub fn stored(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let row = RowKey::head(self.db(), key);
+        self.row_source.head(&row)
+    }
+
     /// All that is visible of `key`.
     pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
         self.looked = true;

@@ -26,6 +26,16 @@ impl Replica {
         Ok(worst)
     }
 
+    /// A dot of this node's actor after which it has issued none in a region.
+    pub fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
+        let state = self.regions.existing_soon(region)?;
+        let life = self.identity.life();
+        let counter = state
+            .filter(|state| state.actor == Some(life.actor))
+            .map_or(life.floor, |state| state.counter);
+        Ok(Dot::new(life.actor, counter))
+    }
+
     /// Whether another actor's change may have reached a region since this node issued `dot`.
     pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
         self.regions

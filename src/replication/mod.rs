@@ -34,6 +34,7 @@ mod route;
 pub mod scripts;
 mod shared;
 pub mod trace;
+mod vetted;
 pub mod wait;
 pub mod write;
 

@@ -20,6 +20,7 @@ use tokio::time::{Duration, Instant, timeout_at};
 use super::quorum::Need;
 use super::scripts::transaction;
 use super::trace::{self, Step};
+use super::vetted::{Dots, Vetted};
 use super::write::fan_out;
 use super::write::fan_out::Nodes;
 use super::{Coordinator, Finished, Started, Task};
@@ -35,6 +36,9 @@ use crate::peer::{Request, Response};
 /// Most rows of a collection that are compared for a read where this node holds everything acknowledged anyway: larger
 /// ones are left to syncs.
 const LEVELLED: u64 = 16_384;
+
+/// Why a command is refused whose rows gain versions faster than peers can be asked about them.
+const KEEPS_CHANGING: &str = "other nodes keep changing this key";
 
 /// A command that changes nothing.
 type ReadCommand = fn(&Call, &mut View) -> Answer;
@@ -58,51 +62,15 @@ struct Question<'a> {
     left: std::slice::Iter<'a, NodeId>,
     /// Peers that were asked because others were slow.
     hedges: Nodes,
-    /// Versions that answers brought: the peer, the row's index, and the dot.
-    brought: SmallVec<[(NodeId, usize, Dot); 2]>,
-    /// Each peer that was asked, and how many entries of `brought` its request covered.
-    told: SmallVec<[(NodeId, usize); 4]>,
+    /// The last dot that this node had issued when it began to ask.
+    last_own: Dot,
+    vetted: Vetted,
 }
 
 impl Question<'_> {
     fn note_brought(&mut self, peer: NodeId, answers: &[Answered]) {
-        for (at, (answer, _)) in answers.iter().enumerate() {
-            self.brought.extend(
-                answer
-                    .change
-                    .new
-                    .iter()
-                    .map(|version| (peer, at, version.dot)),
-            );
-        }
-    }
-
-    /// Peers that were heard and have to be asked again.
-    fn take_unsure(&mut self) -> Nodes {
-        let unsure: Nodes = self
-            .heard
-            .iter()
-            .copied()
-            .filter(|peer| self.is_unsure(*peer))
-            .collect();
-        self.heard.retain(|peer| !unsure.contains(peer));
-        unsure
-    }
-
-    /// Whether `peer` may have superseded a version that another peer delivered after `peer` was
-    /// asked. Its answer covers only the dots in its request, so it would seem never to have seen
-    /// that version.
-    fn is_unsure(&self, peer: NodeId) -> bool {
-        let told = self
-            .told
-            .iter()
-            .rev()
-            .find(|(asked, _)| *asked == peer)
-            .map_or(0, |(_, told)| *told);
-        let since = self.brought.get(told..).unwrap_or_default();
-        since
-            .iter()
-            .any(|(by, row, dot)| *by != peer && !self.brought.contains(&(peer, *row, *dot)))
+        let brought = answers.iter().flat_map(|(answer, _)| &answer.change.new);
+        self.vetted.note(peer, brought.map(|version| version.dot));
     }
 }
 
@@ -138,7 +106,9 @@ impl Coordinator {
         let need = self.quorums.read(&task, view.ring.owner_count(region));
         let (here, asking) = self.to_read(view, region, need);
         if asking.others == 0 {
-            let finished = self.read_here(region, &task, command);
+            let finished = self
+                .read_here(region, &task, command, &Vetted::default())
+                .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
             trace::note(Step::Enough(need.replicas));
             let report = task.quorum.report.then_some(view.me);
             return Started::Done(match report {
@@ -157,34 +127,38 @@ impl Coordinator {
             let rows = this.rows_of(region, &task);
             let began = Instant::now();
             let was_sound = this.replica.intake().check_sound().is_ok();
-            match this.hear_rows(region, &rows, &asking).await {
+            let (heard, finished) = loop {
+                let (heard, vetted) = match this.hear_and_vet(region, &rows, &asking).await {
+                    Ok(heard) => heard,
+                    Err(fault) => return Finished::not_done(fault),
+                };
                 // The peers omitted the versions that were in memory here, and the store has failed
                 // to keep them.
-                Ok(_) if was_sound && this.replica.intake().check_sound().is_err() => {
-                    metrics::READ_QUORUM_FAILURES.increment();
-                    Finished::not_done("the store of this node has just failed")
-                }
-                Ok(heard) if heard.len() >= asking.others => {
-                    metrics::read_waited(need.replicas, began.elapsed());
-                    trace::note(Step::Enough(heard.len() + usize::from(here.is_some())));
-                    let finished = this.read_here(region, &task, command);
-                    if !task.quorum.report {
-                        return finished;
-                    }
-                    this.reported(
-                        finished,
-                        region,
-                        need.replicas,
-                        here.into_iter().chain(heard),
-                    )
-                }
-                Ok(heard) => {
-                    metrics::READ_QUORUM_FAILURES.increment();
+                let why = if was_sound && this.replica.intake().check_sound().is_err() {
+                    "the store of this node has just failed".to_owned()
+                } else if heard.len() < asking.others {
                     let have = need.replicas - asking.others + heard.len();
-                    Finished::not_done(format!("{have} of {} replicas answered", need.replicas))
-                }
-                Err(fault) => Finished::not_done(fault),
+                    format!("{have} of {} replicas answered", need.replicas)
+                } else {
+                    let waited = began.elapsed();
+                    trace::note(Step::Enough(heard.len() + usize::from(here.is_some())));
+                    match this.read_here(region, &task, command, &vetted) {
+                        Some(finished) => {
+                            metrics::read_waited(need.replicas, waited);
+                            break (heard, finished);
+                        }
+                        None if waited < asking.timeout => continue,
+                        None => KEEPS_CHANGING.to_owned(),
+                    }
+                };
+                metrics::READ_QUORUM_FAILURES.increment();
+                return Finished::not_done(why);
+            };
+            if !task.quorum.report {
+                return finished;
             }
+            let heard = here.into_iter().chain(heard);
+            this.reported(finished, region, need.replicas, heard)
         }))
     }
 
@@ -212,7 +186,14 @@ impl Coordinator {
         (here, asking)
     }
 
-    fn read_here(&self, region: Region, task: &Task, command: ReadCommand) -> Finished {
+    /// Evaluates a read, unless its rows have gained a version since the peers were heard.
+    fn read_here(
+        &self,
+        region: Region,
+        task: &Task,
+        command: ReadCommand,
+        vetted: &Vetted,
+    ) -> Option<Finished> {
         let call = Call {
             spec: task.spec,
             args: &task.args,
@@ -221,14 +202,31 @@ impl Coordinator {
             .replica
             .view_in_turns(region, self.env.now_ms(), |view| {
                 trace::note(Step::Locked);
-                if transaction::sees(call.spec) {
-                    self.see(&call, view)
+                if !self.is_vetted(vetted, task, |key| view.cell(key)) {
+                    None
+                } else if transaction::sees(call.spec) {
+                    Some(self.see(&call, view))
                 } else {
-                    command(&call, view)
+                    Some(command(&call, view))
                 }
-            });
+            })?;
         trace::note(Step::Evaluated);
-        answer.unwrap_or_else(|error| error.into_reply()).into()
+        Some(answer.unwrap_or_else(|error| error.into_reply()).into())
+    }
+
+    /// Whether the peers' answers cover the rows of a command's keys, as `cell` reads them under the region's lock. A
+    /// row that cannot be read is left for the command to fail on.
+    pub(super) fn is_vetted(
+        &self,
+        vetted: &Vetted,
+        task: &Task,
+        mut cell: impl FnMut(&[u8]) -> Result<Arc<Cell>, Fault>,
+    ) -> bool {
+        vetted.is_empty()
+            || self
+                .keys_of(task)
+                .filter_map(|key| cell(key).ok())
+                .all(|cell| vetted.unsure_of(&cell).next().is_none())
     }
 
     /// The rows of a command's keys, each once, however often it is named: a delta has no row twice.
@@ -252,10 +250,20 @@ impl Coordinator {
         rows: &[Bytes],
         asking: &Asking,
     ) -> Result<Nodes, Fault> {
+        Ok(self.hear_and_vet(region, rows, asking).await?.0)
+    }
+
+    /// Like [`Coordinator::hear_rows`], and also returns which versions the answers cover.
+    pub(super) async fn hear_and_vet(
+        self: &Arc<Self>,
+        region: Region,
+        rows: &[Bytes],
+        asking: &Asking,
+    ) -> Result<(Nodes, Vetted), Fault> {
         if asking.others == 0 || rows.is_empty() {
-            return Ok(Nodes::new());
+            return Ok((Nodes::new(), Vetted::default()));
         }
-        let mut question = self.question(region, rows, asking);
+        let mut question = self.question(region, rows, asking)?;
         let late = question
             .pending
             .iter()
@@ -270,6 +278,7 @@ impl Coordinator {
                 Ok(Some((peer, Some(answers)))) => {
                     self.take_answers(&mut question, peer, answers, (asking.repairs, deadline))
                         .await?;
+                    self.ask_the_unsure_again(&mut question)?;
                 }
                 // One that does not answer is replaced by the next.
                 Ok(Some((peer, None))) => {
@@ -285,10 +294,28 @@ impl Coordinator {
             }
         }
         self.note_the_slow(&question);
-        Ok(question.heard)
+        let vetted = question.vetted.of_only(&question.heard);
+        Ok((question.heard, vetted))
     }
 
-    /// Merges a peer's answers. It is heard then, unless there is more to be asked: of it, or of those heard before.
+    /// A peer counts as heard only while its answers cover all versions that are here.
+    fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
+        for row in question.rows {
+            let cell = self.replica.cell(question.region, row)?;
+            let unsure = question.vetted.unsure_of(&cell);
+            let unsure: Nodes = unsure
+                .filter(|peer| question.heard.contains(peer))
+                .collect();
+            question.heard.retain(|peer| !unsure.contains(peer));
+            for peer in unsure {
+                tracing::trace!(%peer, ?row, "a version has arrived since a peer was asked");
+                self.ask_it(question, peer);
+            }
+        }
+        Ok(())
+    }
+
+    /// Merges a peer's answers. It is heard then, unless it has to be repaired first or its other rows could not be merged.
     async fn take_answers<'a>(
         self: &'a Arc<Self>,
         question: &mut Question<'a>,
@@ -300,12 +327,7 @@ impl Coordinator {
         self.answered(question, peer);
         question.note_brought(peer, &answers);
         let region = question.region;
-        let rows = question.rows;
-        let Merged { repair, differing } = self.merge_answers(peer, region, rows, answers)?;
-        question
-            .take_unsure()
-            .into_iter()
-            .for_each(|peer| self.ask_it(question, peer));
+        let Merged { repair, differing } = self.merge_answers(peer, question, answers)?;
         match (
             timeout_at(deadline, self.syncs.level(peer, region, &differing)).await,
             repair,
@@ -314,7 +336,6 @@ impl Coordinator {
                 let repaired = matches!(repair.await, Ok(Response::Done));
                 (peer, repaired.then(Vec::new))
             })),
-            (Ok(Ok(())), _) if question.is_unsure(peer) => self.ask_it(question, peer),
             // Nobody else waits for a repair: what it does not reach, a sync will.
             (Ok(Ok(())), _) => question.heard.push(peer),
             // The rows are contended, or the peer lacks some. An authoritative node has all
@@ -330,7 +351,8 @@ impl Coordinator {
         region: Region,
         rows: &'a [Bytes],
         asking: &'a Asking,
-    ) -> Question<'a> {
+    ) -> Result<Question<'a>, Fault> {
+        let last_own = self.replica.last_issued(region)?;
         let mut question = Question {
             region,
             rows,
@@ -339,14 +361,14 @@ impl Coordinator {
             pending: SmallVec::new(),
             left: asking.candidates.iter(),
             hedges: Nodes::new(),
-            brought: SmallVec::new(),
-            told: SmallVec::new(),
+            last_own,
+            vetted: Vetted::since(last_own),
         };
         self.peer_latencies.asked();
         for _ in 0..asking.others {
             self.ask_next(&mut question);
         }
-        question
+        Ok(question)
     }
 
     /// Asks the next of the candidates; returns that peer.
@@ -359,10 +381,10 @@ impl Coordinator {
     fn ask_it<'a>(&'a self, question: &mut Question<'a>, peer: NodeId) {
         trace::note(Step::Asks(peer));
         question.pending.push((peer, Instant::now()));
-        question.told.push((peer, question.brought.len()));
-        question
-            .asked
-            .push(self.ask(peer, question.region, question.rows));
+        let mut named = Dots::new();
+        let asked = self.ask(peer, question.region, question.rows, &mut named);
+        question.asked.push(asked);
+        question.vetted.note(peer, named);
     }
 
     /// Asks another peer for each slow one, within bounds.
@@ -410,12 +432,20 @@ impl Coordinator {
         }
     }
 
-    fn ask<'a>(&'a self, peer: NodeId, region: Region, rows: &'a [Bytes]) -> BoxFuture<'a, Heard> {
+    /// Asks a peer about rows, and adds the dots of the question to `named`.
+    fn ask<'a>(
+        &'a self,
+        peer: NodeId,
+        region: Region,
+        rows: &'a [Bytes],
+        named: &mut Dots,
+    ) -> BoxFuture<'a, Heard> {
         let calls: Vec<_> = rows
             .iter()
             .map(|row| {
                 let cell = self.replica.cell(region, row).unwrap_or_default();
                 let dots = cell.dots().collect();
+                named.extend(cell.dots());
                 (
                     self.env.call(
                         peer,
@@ -446,10 +476,15 @@ impl Coordinator {
     fn merge_answers(
         &self,
         peer: NodeId,
-        region: Region,
-        rows: &[Bytes],
+        question: &Question,
         answers: Vec<Answered>,
     ) -> Result<Merged, Fault> {
+        let Question {
+            region,
+            rows,
+            last_own,
+            ..
+        } = *question;
         let mut repair = Delta::new(region);
         let mut differing = Vec::new();
         for (row, (answer, _)) in rows.iter().zip(&answers) {
@@ -475,8 +510,9 @@ impl Coordinator {
         let repair = is_sent.then(|| self.env.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
             let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);
-            // What was written here since the question is no difference.
-            let differs = answer.digest != digest && answer.digest != *asked;
+            // What this node wrote since the question is no difference. What came from others may be outdated.
+            let differs = answer.digest != digest
+                && (answer.digest != *asked || self.replica.has_learned_since(region, last_own));
             if differs && (size <= LEVELLED || !self.terms.is_authoritative_in(region)) {
                 differing.push(row.clone());
             }

@@ -2,15 +2,18 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use redynamo::base::id::{ActorId, Db, Partition, Region};
 use redynamo::causality::{Dot, Payload, RowChange, Stamp, Value, Version};
 use redynamo::commands::core::session::Quorum;
-use redynamo::model::{Delta, RowKey};
-use redynamo::resp::Reply;
+use redynamo::commands::core::spec::Handler;
+use redynamo::commands::{Call, resolve};
+use redynamo::model::{Delta, Draft, RowKey};
+use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::config::Weather;
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, STRICT, bulk, starts_with};
+use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};
 use super::scenarios::config;
 use super::simulate;
 
@@ -100,4 +103,92 @@ fn a_read_does_not_miss_what_the_store_lost_while_others_were_heard() {
         });
     }
     assert!(refused > 0, "the store never failed in between");
+}
+
+/// Runs a write at the second owner and gives it to the third. Returns the delta that the first has missed.
+fn missed_by_the_first(cluster: &Cluster, words: &str) -> Delta {
+    let args: Arguments = words
+        .split(' ')
+        .map(|arg| Bytes::copy_from_slice(arg.as_bytes()))
+        .collect();
+    let spec = resolve(&args).unwrap();
+    let Handler::Write(write) = spec.run else {
+        panic!("{words} is no write");
+    };
+    let region = Region {
+        db: Db(0),
+        partition: Partition(0),
+    };
+    let node = cluster.node(1);
+    let now = node.coordinator.env.now_ms();
+    let change = |draft: &mut Draft| write(&Call { spec, args: &args }, draft);
+    let told = Some(|delta, _| delta);
+    let (_, commit) = node.replica().update(region, now, change, told).unwrap();
+    let delta = commit.unwrap().told.unwrap();
+    cluster.node(2).replica().apply(&delta, now, false).unwrap();
+    delta
+}
+
+/// The coordinator has the writes `before`, and has missed `removed` and its `removal`. It gets `removed`, as
+/// from a hint, at some moment while it asks its peers for `command`.
+fn answers_although_a_removed_write_arrives(
+    (before, removed, removal): (&[&str], &str, &str),
+    quorum: Quorum,
+    command: &str,
+    expected: &Reply,
+) {
+    for pause in 0..12 {
+        simulate(async {
+            let mut config = config(3, 3, 1);
+            config.options.sync_interval = Duration::from_secs(3_600);
+            let cluster = Cluster::of(config, pause).await;
+            sleep(Duration::from_secs(2)).await;
+            for words in before {
+                assert!(!cluster.ask(0, quorum, words).await.is_error());
+            }
+            sleep(Duration::from_secs(1)).await;
+            cluster.world.net.set_weather(Weather {
+                delay_ms: 10,
+                ..Weather::default()
+            });
+            let late = missed_by_the_first(&cluster, removed);
+            missed_by_the_first(&cluster, removal);
+            let node = cluster.node(0);
+            node.coordinator.terms.revoke_authority(Partition(0));
+            let arrives = async {
+                sleep(Duration::from_millis(pause)).await;
+                let now = node.coordinator.env.now_ms();
+                node.replica().apply(&late, now, false).unwrap();
+            };
+            let (told, ()) = tokio::join!(cluster.ask(0, quorum, command), arrives);
+            assert_eq!(told, *expected, "{command} after {pause} ms");
+            cluster.world.end();
+        });
+    }
+}
+
+#[test]
+fn a_deleted_value_that_arrives_while_others_are_asked_is_not_read() {
+    for quorum in [STRICT, SLOPPY] {
+        let writes = (&[][..], "SET k old", "DEL k");
+        answers_although_a_removed_write_arrives(writes, quorum, "GET k", &Reply::Nil);
+    }
+}
+
+#[test]
+fn a_deleted_value_that_arrives_while_others_are_asked_is_not_built_on() {
+    let writes = (&[][..], "SET k old", "DEL k");
+    for (command, expected) in [
+        ("GETSET k new", Reply::Nil),
+        ("APPEND k new", Reply::Int(3)),
+        ("SET k new NX", Reply::ok()),
+    ] {
+        answers_although_a_removed_write_arrives(writes, STRICT, command, &expected);
+    }
+}
+
+#[test]
+fn a_removed_member_that_arrives_while_others_are_asked_is_not_read() {
+    let writes = (&["SADD k stays"][..], "SADD k old", "SREM k old");
+    answers_although_a_removed_write_arrives(writes, STRICT, "SISMEMBER k old", &Reply::Int(0));
 }

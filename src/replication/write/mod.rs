@@ -38,6 +38,7 @@ use super::route::Onwards;
 use super::scripts::script;
 use super::scripts::transaction;
 use super::trace::{self, Step};
+use super::vetted::Vetted;
 use super::{Coordinator, Finished, Started, Task, WriteCommand};
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
@@ -148,7 +149,7 @@ impl Coordinator {
             ));
         };
         let this = self.clone();
-        match self.evaluate(&writing, &replica_slots, term) {
+        match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
             Ok((_, Some(attempt))) => {
                 Started::Later(Box::pin(
                     async move { this.conclude(writing, attempt).await },
@@ -260,11 +261,12 @@ impl Coordinator {
             // Another coordinator took over, or came back, and nothing is written yet.
             return self.forward(writing.region, writing.task).await;
         }
-        let term = match timeout_at(writing.deadline, self.take_over(&writing, None, &[])).await {
-            Ok(Ok(term)) => term,
-            Ok(Err(why)) => return self.too_few(why),
-            Err(_) => return self.too_few("the other replicas took too long"),
-        };
+        let (term, vetted) =
+            match timeout_at(writing.deadline, self.take_over(&writing, None, &[])).await {
+                Ok(Ok(taken)) => taken,
+                Ok(Err(why)) => return self.too_few(why),
+                Err(_) => return self.too_few("the other replicas took too long"),
+            };
         match self.done_before(&writing).await {
             Ok(None) => {}
             Ok(Some(reply)) => return self.found(writing, reply).await,
@@ -272,9 +274,17 @@ impl Coordinator {
             Err(why) => return Finished::not_done(why),
         }
         let replica_slots = self.view.load().replica_slots(writing.region);
-        match self.evaluate(&writing, &replica_slots, term) {
+        let mut is_vetted = true;
+        let check = |draft: &mut Draft| {
+            is_vetted = self.is_vetted(&vetted, &writing.task, |key| draft.stored(key));
+            is_vetted
+                .then_some(())
+                .ok_or_else(|| "ERR ask again".into())
+        };
+        match self.evaluate(&writing, &replica_slots, term, check) {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
             Ok((reply, None)) => self.found(writing, reply).await,
+            Err(_) if !is_vetted => self.decide_again(writing).await,
             Err(error) => error.into_reply().into(),
         }
     }
@@ -374,7 +384,7 @@ impl Coordinator {
         writing: &Writing,
         deposed: Option<Term>,
         also: &[NodeId],
-    ) -> Result<Term, String> {
+    ) -> Result<(Term, Vetted), String> {
         if let Some(term) = deposed {
             self.terms.adopt(writing.region.partition, term);
         }
@@ -395,7 +405,7 @@ impl Coordinator {
         self: &Arc<Self>,
         writing: &Writing,
         also: &[NodeId],
-    ) -> Result<Term, String> {
+    ) -> Result<(Term, Vetted), String> {
         let region = writing.region;
         let strict = writing.need.strict;
         trace::note(Step::Claims(region.partition));
@@ -416,8 +426,8 @@ impl Coordinator {
             ));
         }
         let rows = self.rows_of(region, &writing.task);
-        let heard = self
-            .hear_rows(region, &rows, &asking)
+        let (heard, vetted) = self
+            .hear_and_vet(region, &rows, &asking)
             .await
             .map_err(|fault| fault.to_string())?;
         if heard.len() >= asking.others {
@@ -429,7 +439,7 @@ impl Coordinator {
             {
                 return Err("too few of the other replicas tell who wrote what is there".into());
             }
-            return Ok(granted_term.term);
+            return Ok((granted_term.term, vetted));
         }
         // Others must be asked to grant it, next time.
         self.terms.let_go(region.partition, granted_term.term);
@@ -440,7 +450,7 @@ impl Coordinator {
                 asking.others
             ))
         } else {
-            Ok(granted_term.term)
+            Ok((granted_term.term, Vetted::default()))
         }
     }
 
@@ -481,11 +491,13 @@ impl Coordinator {
     }
 
     /// Runs the command over a draft, commits it here and tells the other replica slots, in the order of changes.
+    /// `check` may refuse first, under the region's lock.
     fn evaluate(
         &self,
         writing: &Writing,
         replica_slots: &ReplicaSlots,
         term: Term,
+        check: impl FnOnce(&mut Draft) -> Result<(), CommandError>,
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
         let call = Call {
             spec: writing.task.spec,
@@ -509,6 +521,7 @@ impl Coordinator {
         let change = |draft: &mut Draft| {
             trace::note(Step::Locked);
             self.check_time(&writing.task)?;
+            check(draft)?;
             let answer = self.change(&call, writing.command, draft, &mut noted);
             trace::note(Step::Evaluated);
             said.set(

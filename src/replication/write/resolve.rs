@@ -68,7 +68,7 @@ impl Coordinator {
         } else {
             metrics::CONFLICTS.increment();
         }
-        let term = self.take_over(writing, deposed, &conflicts).await?;
+        let (term, _) = self.take_over(writing, deposed, &conflicts).await?;
         if term != attempt.term {
             // A node that held a term in between may not have answered yet.
             attempt.fan_out.depose(term);

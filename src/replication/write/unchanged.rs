@@ -66,7 +66,7 @@ impl Coordinator {
         self.finished(&writing, reply, None, [])
     }
 
-    fn decide_again(self: Arc<Self>, writing: Writing) -> BoxFuture<'static, Finished> {
+    pub(super) fn decide_again(self: Arc<Self>, writing: Writing) -> BoxFuture<'static, Finished> {
         Box::pin(self.write_after_asking(writing))
     }
 
