@@ -273,7 +273,9 @@ impl CatchUp {
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in heard {
-            if self.core.coordinator.terms.is_enough(*partition, others) {
+            if self.core.coordinator.terms.is_enough(*partition, others)
+                || self.are_all_that_is_left(*partition, others)
+            {
                 self.core.coordinator.terms.set_caught_up(*partition, true);
             }
             let Some(granted_term) = holds.get(partition) else {
@@ -291,6 +293,15 @@ impl CatchUp {
                     .set_authoritative(*partition, granted_term.term);
             }
         }
+    }
+
+    /// Whether every other owner of a partition is among `heard`, or was removed. Waiting for the removed would never
+    /// end, since only a node that has caught up takes them out of the layout. This gives no authority.
+    fn are_all_that_is_left(&self, partition: Partition, heard: &[NodeId]) -> bool {
+        let view = self.core.coordinator.view.load();
+        let is_awaited =
+            |id: &NodeId| *id != self.core.me && view.nodes.contains_key(id) && !heard.contains(id);
+        view.owns(partition) && !view.ring.owners(partition).iter().any(is_awaited)
     }
 
     /// Whether this node is not amnesiac, and its actor is proven.

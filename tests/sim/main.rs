@@ -31,6 +31,7 @@ mod members;
 mod plants;
 mod ranked;
 mod reads;
+mod removals;
 mod returning;
 mod scenarios;
 mod slow;

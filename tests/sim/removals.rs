@@ -1,0 +1,68 @@
+//! Members that are gone for good can be removed, and lose their places, whatever state the others are in.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redynamo::node::{Node, Wish};
+use redynamo::resp::Reply;
+use redynamo::sim::World;
+use redynamo::sim::world::Crash;
+use tokio::time::{Instant, sleep};
+
+use super::scenarios::{config, send, started};
+use super::simulate;
+
+const KEYS: usize = 60;
+const LONG: Duration = Duration::from_secs(60);
+
+fn node(world: &World, at: usize) -> Arc<Node> {
+    world.node(at).unwrap().0
+}
+
+/// A cluster whose owners all have their keys.
+async fn filled(nodes: usize) -> Arc<World> {
+    let world = started(config(nodes, 3, 16), 1).await;
+    for key in 0..KEYS {
+        let told = send(&world, 0, &format!("SET key:{key} 1")).await;
+        assert_eq!(told, Reply::ok());
+    }
+    sleep(Duration::from_secs(2)).await;
+    world
+}
+
+/// Waits until the first `left` nodes are the whole layout, and reads all keys from them.
+async fn go_on_alone(world: &World, left: usize) {
+    let rests = |at| {
+        let members = node(world, at).membership();
+        members.layouts.change().is_none() && members.settled().members().len() == left
+    };
+    let began = Instant::now();
+    while !(0..left).all(rests) {
+        assert!(began.elapsed() < LONG, "the removed keep their places");
+        sleep(Duration::from_millis(50)).await;
+    }
+    for key in 0..KEYS {
+        let told = send(world, key % left, &format!("GET key:{key}")).await;
+        assert_eq!(told, Reply::bulk("1"), "key {key}");
+    }
+}
+
+/// Only a ready node takes the removed out of the layout, so it must not wait for them to become ready.
+#[test]
+fn an_owner_that_starts_again_does_not_wait_for_co_owners_that_were_all_removed() {
+    for left in [2, 1] {
+        simulate(async {
+            let world = filled(left + 2).await;
+            (0..left + 2).for_each(|at| world.crash(at, Crash::Kill));
+            (0..left).for_each(|at| world.start(at));
+            sleep(Duration::from_secs(10)).await;
+            assert!((0..left).all(|at| !node(&world, at).is_ready()));
+            for gone in [left, left + 1] {
+                let removal = Wish::Remove(world.id(gone));
+                node(&world, 0).layout.wish(&removal, true).unwrap();
+            }
+            go_on_alone(&world, left).await;
+            world.end();
+        });
+    }
+}
