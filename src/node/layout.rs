@@ -390,19 +390,22 @@ impl LayoutChanges {
             Wish::Remove(_) => self.check_looked_around()?,
             _ => self.check_informed()?,
         }
+        // A member that was removed loses its places without being asked for it again.
+        let is_sure = matches!(wish, Wish::Remove(_));
         let subjects = self.decide(|next| {
             next.settle_on(next.settled());
             let subjects = self.note_wish(next, wish)?;
-            let planned = next.planned(&next.staged());
-            let owns = planned.members().iter().any(|member| member.weight > 0);
-            if owns {
+            let has_owners = |wishes: &[Subject]| {
+                let planned = next.planned(wishes);
+                planned.members().iter().any(|member| member.weight > 0)
+            };
+            // A removal takes effect alone. What else is staged may be waiting for that very member.
+            if has_owners(&next.staged()) || is_sure && has_owners(&subjects) {
                 Ok(subjects)
             } else {
                 Err("nobody would be left to own anything".into())
             }
         })?;
-        // A member that was removed loses its places without being asked for it again.
-        let is_sure = matches!(wish, Wish::Remove(_));
         if commit && !subjects.is_empty() {
             self.commit(&subjects)
                 .or_else(|why| if is_sure { Ok(()) } else { Err(why) })

@@ -66,3 +66,24 @@ fn an_owner_that_starts_again_does_not_wait_for_co_owners_that_were_all_removed(
         });
     }
 }
+
+#[test]
+fn a_dead_member_can_be_removed_although_it_is_staged_to_own_everything() {
+    simulate(async {
+        let world = filled(3).await;
+        let layout = node(&world, 0).layout.clone();
+        let drain = Wish::Join {
+            node: world.id(1),
+            weight: Some(0),
+            zone: None,
+        };
+        layout.wish(&Wish::Leave(world.id(0)), false).unwrap();
+        layout.wish(&drain, false).unwrap();
+        world.crash(2, Crash::Wipe);
+        sleep(Duration::from_secs(5)).await;
+        layout.wish(&Wish::Remove(world.id(2)), true).unwrap();
+        go_on_alone(&world, 2).await;
+        assert_eq!(layout.commit(&[]), Err("nobody would own anything".into()));
+        world.end();
+    });
+}
