@@ -37,6 +37,7 @@ pub mod scripts;
 mod shared;
 pub mod trace;
 pub mod transfer;
+mod vetted;
 pub mod wait;
 pub mod write;
 

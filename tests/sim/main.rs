@@ -32,6 +32,7 @@ mod members;
 mod plants;
 mod ranked;
 mod reads;
+mod removals;
 mod returning;
 mod scenarios;
 mod slow;

@@ -38,6 +38,7 @@ use super::route::{Onwards, TOO_LATE};
 use super::scripts::script;
 use super::scripts::transaction;
 use super::trace::{self, Step};
+use super::vetted::Vetted;
 use super::{Coordinator, Finished, Started, Task, WriteCommand};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region, Term};
@@ -149,7 +150,7 @@ impl Coordinator {
             ));
         };
         let this = self.clone();
-        match self.evaluate(&writing, &replica_slots, term) {
+        match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
             Ok((_, Some(attempt))) => {
                 Started::Later(Box::pin(
                     async move { this.conclude(writing, attempt).await },
@@ -262,12 +263,12 @@ impl Coordinator {
             return self.forward(writing.region, writing.task).await;
         }
         let taking_over = self.take_over(&writing, None, &[]);
-        let term = match self
+        let (term, vetted) = match self
             .progress
             .patiently(Some(writing.region), writing.deadline, taking_over)
             .await
         {
-            Ok(Ok(term)) => term,
+            Ok(Ok(taken)) => taken,
             Ok(Err(why)) => return self.too_few(why),
             Err(_) => return self.too_few("the other replicas took too long"),
         };
@@ -279,9 +280,17 @@ impl Coordinator {
         }
         self.await_region(writing.region).await;
         let replica_slots = self.view.load().replica_slots(writing.region);
-        match self.evaluate(&writing, &replica_slots, term) {
+        let mut is_vetted = true;
+        let check = |draft: &mut Draft| {
+            is_vetted = self.is_vetted(&vetted, &writing.task, |key| draft.stored(key));
+            is_vetted
+                .then_some(())
+                .ok_or_else(|| "ERR ask again".into())
+        };
+        match self.evaluate(&writing, &replica_slots, term, check) {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
             Ok((reply, None)) => self.found(writing, reply).await,
+            Err(_) if !is_vetted => self.decide_again(writing).await,
             Err(error) => error.into_reply().into(),
         }
     }
@@ -381,7 +390,7 @@ impl Coordinator {
         writing: &Writing,
         deposed: Option<Term>,
         also: &[NodeId],
-    ) -> Result<Term, String> {
+    ) -> Result<(Term, Vetted), String> {
         if let Some(term) = deposed {
             self.terms.adopt(writing.region.partition, term);
         }
@@ -402,7 +411,7 @@ impl Coordinator {
         self: &Arc<Self>,
         writing: &Writing,
         also: &[NodeId],
-    ) -> Result<Term, String> {
+    ) -> Result<(Term, Vetted), String> {
         let region = writing.region;
         let strict = writing.need.strict;
         trace::note(Step::Claims(region.partition));
@@ -423,8 +432,8 @@ impl Coordinator {
             ));
         }
         let rows = self.rows_of(region, &writing.task);
-        let heard = self
-            .hear_rows(region, &rows, &asking)
+        let (heard, vetted) = self
+            .hear_and_vet(region, &rows, &asking)
             .await
             .map_err(|fault| fault.to_string())?;
         if heard.len() >= asking.others {
@@ -436,7 +445,7 @@ impl Coordinator {
             {
                 return Err("too few of the other replicas tell who wrote what is there".into());
             }
-            return Ok(granted_term.term);
+            return Ok((granted_term.term, vetted));
         }
         // Others must be asked to grant it, next time.
         self.terms.let_go(region.partition, granted_term.term);
@@ -447,7 +456,7 @@ impl Coordinator {
                 asking.others
             ))
         } else {
-            Ok(granted_term.term)
+            Ok((granted_term.term, Vetted::default()))
         }
     }
 
@@ -488,11 +497,13 @@ impl Coordinator {
     }
 
     /// Runs the command over a draft, commits it here and tells the other replica slots, in the order of changes.
+    /// `check` may refuse first, under the region's lock.
     fn evaluate(
         &self,
         writing: &Writing,
         replica_slots: &ReplicaSlots,
         term: Term,
+        check: impl FnOnce(&mut Draft) -> Result<(), CommandError>,
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
         let call = Call {
             spec: writing.task.spec,
@@ -516,6 +527,7 @@ impl Coordinator {
         let change = |draft: &mut Draft| {
             trace::note(Step::Locked);
             self.check_time(&writing.task)?;
+            check(draft)?;
             let answer = self.change(&call, writing.command, draft, &mut noted);
             trace::note(Step::Evaluated);
             said.set(
