@@ -1,7 +1,7 @@
 //! The memory that large requests, replies and messages take while they are in flight.
 //!
 //! A [`Share`] is given back when it is dropped. Attached to the bytes that it stands for, it lasts exactly as long as they
-//! do, whoever holds them last.
+//! do, in whichever task holds them last.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -13,11 +13,11 @@ pub mod frame;
 pub mod handshake;
 mod idempotency;
 mod key_ranges;
-pub mod large;
-mod message;
+pub mod message;
 mod news;
 mod parts;
 mod scripts;
+mod weight;
 
 pub use awaited::Awaited;
 pub use export::{FeedPlan, FeedStep};

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
 use super::Finished;
-use super::progress::Progress;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
+use super::under_way::Progress;
 use crate::base::id::{Db, Region};
 use crate::cluster::{ClusterView, TRANSFERS};
 use crate::env::Env;

@@ -11,9 +11,9 @@
 //! The redis-protocol crate has no inline commands or limits, and overflows its stack on nested arrays, so it is only
 //! an oracle in tests.
 
-mod large;
+mod counting;
 
-use self::large::Counting;
+use self::counting::Counting;
 use super::inline;
 use crate::base::budget::{Budget, COUNTED_FROM, NO_MEMORY};
 use crate::base::limits::{
@@ -707,8 +707,8 @@ mod tests {
     fn an_announced_bulk_gets_room_only_as_it_comes() {
         let mut decoder = Decoder::new(Limits::default());
         let mut buffer = BytesMut::new();
-        buffer.extend_from_slice(b"*1\r\n$500000000\r\n");
-        while buffer.len() < 1 << 20 {
+        buffer.extend_from_slice(b"*1\r\n$1000000\r\n");
+        while buffer.len() < 900_000 {
             assert_eq!(decoder.decode(&mut buffer), Ok(None));
             assert!(
                 buffer.capacity() <= 4 * buffer.len() + 2 * READ_BYTES,

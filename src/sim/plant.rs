@@ -523,6 +523,14 @@ impl Plant {
         }
     }
 
+    /// Whether it needs values that are paged.
+    pub fn is_about_large_values(self) -> bool {
+        matches!(
+            self,
+            Plant::PatchOverNothing | Plant::SectorsUnwritten | Plant::PartsMisplaced
+        )
+    }
+
     /// Whether only clients that use collections can notice it.
     pub fn is_about_collections(self) -> bool {
         matches!(

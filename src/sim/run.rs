@@ -27,6 +27,7 @@ use super::world::World;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::causality::{Cell, Payload};
+use crate::model::TextSizes;
 use crate::model::Visible;
 
 /// How long nodes may take to heal once everything is calm.
@@ -87,6 +88,10 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         collections: choice.collections,
         ..SimConfig::draw(&mut rng)
     };
+    if choice.plant.is_some_and(|it| !it.is_about_large_values()) {
+        // Other bugs would only be harder to find: plants do not see what is lent.
+        config.text_sizes = TextSizes::default();
+    }
     if choice.alike {
         config = config.alike();
     }

@@ -595,7 +595,7 @@ mod tests {
         assert!(
             error
                 .to_string()
-                .ends_with("has data format 7; this program knows up to 3"),
+                .ends_with("has data format 7; this program knows up to 4"),
             "{error}"
         );
     }

@@ -45,7 +45,7 @@ impl Draft<'_> {
             }
             Text::Whole(text.into())
         } else {
-            let mut edited = self.to_edit(key, &old)?;
+            let mut edited = self.begin_edit(key, &old)?;
             for (offset, bytes) in writes {
                 edited.write(*offset, bytes.clone());
             }
@@ -55,7 +55,7 @@ impl Draft<'_> {
     }
 
     /// What `old`, the string at `key`, is before anything is written into it.
-    fn to_edit(&mut self, key: &[u8], old: &Text) -> Result<Edited, Fault> {
+    fn begin_edit(&mut self, key: &[u8], old: &Text) -> Result<Edited, Fault> {
         if let Some(LargeText::Edited(edited)) = old.large() {
             return Ok(edited.clone());
         }

@@ -16,10 +16,10 @@
 //! cost every write.
 
 mod blob;
+mod changes;
 mod frozen;
 mod layout;
 mod reclaim;
-mod write;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -31,12 +31,12 @@ use parking_lot::Mutex;
 
 pub use self::blob::NewBlob;
 use self::blob::{Blob, BlobStore, BlobTable};
+pub(super) use self::changes::PageChanges;
 pub(super) use self::frozen::FrozenPages;
 #[cfg(feature = "sim")]
 pub use self::frozen::load_stored;
 use self::layout::{PageRows, PageSource};
 use self::reclaim::Garbage;
-pub(super) use self::write::PageChanges;
 use crate::base::budget::Budget;
 use crate::base::kind::{Kind, Tag};
 use crate::causality::Text;

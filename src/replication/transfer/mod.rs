@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
-//! sender no memory. Each part is a sign of [progress](super::progress). A transfer that fails is a message that was lost.
+//! sender no memory. Each part is a sign of [progress](super::under_way). A transfer that fails is a message that was lost.
 //!
 //! A peer of the first release is sent everything whole. This file is the sending side, [`fetch`] the receiving one.
 

@@ -62,23 +62,18 @@ impl Counting {
     ) -> Result<Option<Bytes>, ProtocolError> {
         let (mut bytes, mut share) = match self.large.take() {
             Some(large) => large,
-            None => {
-                // Its pages are touched only as they are filled.
-                let mut bytes = Vec::new();
-                if !self.budget.has_room(length) || bytes.try_reserve_exact(length).is_err() {
-                    return Err(self.refuse(0));
-                }
-                (bytes, self.budget.force(0))
-            }
+            None if self.budget.has_room(length) => (Vec::new(), self.budget.force(0)),
+            None => return Err(self.refuse(0)),
         };
         let come = buffer.len().min(length - bytes.len());
-        if !share.grow(come) {
+        let room = room_for(bytes.len() + come, length) - bytes.len();
+        if !share.grow(come) || bytes.try_reserve_exact(room).is_err() {
             return Err(self.refuse(bytes.len()));
         }
         bytes.extend_from_slice(&buffer[..come]);
         buffer.advance(come);
         if bytes.len() < length || buffer.len() < 2 {
-            buffer.reserve(READ_BYTES);
+            buffer.reserve(READ_BYTES.min(bytes.len()));
             self.large = Some((bytes, share));
             return Ok(None);
         }
@@ -96,7 +91,7 @@ impl Counting {
         if is_all {
             *skipped = 0;
         } else {
-            buffer.reserve(READ_BYTES.min(length));
+            buffer.reserve(READ_BYTES.min(*skipped));
         }
         is_all
     }
@@ -113,6 +108,16 @@ impl Counting {
         (self.share, self.large, self.skipped) = (None, None, Some(taken));
         ProtocolError::NoMemory
     }
+}
+
+/// The room for an argument of which `come` bytes are there: its length, a sixteenth of it, a sixteenth of that … Growing
+/// then never copies more than a sixteenth, and a length that is a lie gets little.
+fn room_for(come: usize, length: usize) -> usize {
+    let steps = std::iter::successors(Some(length), |room| (*room > 0).then_some(room / 16));
+    steps
+        .take_while(|room| *room >= come)
+        .last()
+        .unwrap_or(length)
 }
 
 #[cfg(test)]
@@ -154,6 +159,12 @@ mod tests {
         }
         assert_eq!(budget.used(), 0);
         seen
+    }
+
+    #[test]
+    fn an_argument_gets_room_in_few_steps_as_it_comes() {
+        let room = [0, 1, 2, 17, 256, 257, 4_096].map(|come| room_for(come, 4_096));
+        assert_eq!(room, [0, 1, 16, 256, 256, 4_096, 4_096]);
     }
 
     #[test]

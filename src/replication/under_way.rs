@@ -35,7 +35,7 @@ struct Signs {
     under_way: usize,
     /// When work here last began, advanced or ended.
     own: Option<Instant>,
-    /// The same, here or elsewhere.
+    /// When work last did so on any node.
     any: Instant,
 }
 
