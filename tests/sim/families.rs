@@ -65,7 +65,7 @@ fn clients_of_every_type_see_what_is_done_twice() {
     must_see(
         Plant::ForwardedTwice,
         "kghzpxy",
-        &[1, 3, 17, 22, 40, 50, 176],
+        &[1, 9, 22, 40, 50, 176, 286],
     );
 }
 
@@ -77,10 +77,10 @@ fn clients_of_queues_see_what_was_replaced_and_stays() {
 
 #[test]
 fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
-    must_see(Plant::AcknowledgedUnapplied, "kghzpxy", &[49, 69, 123, 310]);
+    must_see(Plant::AcknowledgedUnapplied, "kghzpxy", &[49, 93, 123, 537]);
 }
 
 #[test]
 fn clients_of_every_type_see_half_a_batch() {
-    must_see(Plant::BatchTorn, "kghzpxy", &[14, 91, 133, 179, 441]);
+    must_see(Plant::BatchTorn, "kghzpxy", &[133, 179, 228, 441]);
 }

@@ -23,7 +23,7 @@ const LIKELY: &[(Plant, u64)] = &[
     (Plant::WipeUnnoticed, 378),
     (Plant::AmnesiaIgnored, 942),
     (Plant::LayoutUnheard, 202),
-    (Plant::NewOwnersUntold, 254),
+    (Plant::NewOwnersUntold, 257),
     (Plant::OneNForAll, 1163),
     (Plant::RemovedHeard, 191),
 ];
@@ -44,6 +44,8 @@ const ELUSIVE: &[Plant] = &[
     Plant::OwnEyesOnly,
     // Shown in `links` too. Two coordinators last only until a third node has been heard, and seeds seldom write just then.
     Plant::DeposedUnheard,
+    // Shown by `reads::a_read_learns_of_a_deletion_that_its_coordinator_has_missed`.
+    Plant::RowsWithoutDeletions,
 ];
 
 #[test]

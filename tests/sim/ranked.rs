@@ -33,8 +33,11 @@ impl Cluster {
     }
 
     pub async fn of(config: SimConfig, seed: u64) -> Cluster {
-        let nodes = config.nodes;
-        let world = started_deaf(config, seed).await;
+        Cluster::in_world(started_deaf(config, seed).await).await
+    }
+
+    pub async fn in_world(world: Arc<World>) -> Cluster {
+        let nodes = world.config.nodes;
         let view = world.node(0).unwrap().0.coordinator.view.load_full();
         let list = view.ring.preference(Partition(0)).to_vec();
         let order: Vec<usize> = list

@@ -10,11 +10,12 @@ use redynamo::commands::core::spec::Handler;
 use redynamo::commands::{Call, resolve};
 use redynamo::model::{Delta, Draft, RowKey};
 use redynamo::resp::{Arguments, Reply};
+use redynamo::sim::Plant;
 use redynamo::sim::config::Weather;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};
-use super::scenarios::config;
+use super::scenarios::{config, started_with};
 use super::simulate;
 
 /// The reading node has neither write; one owner has the first, and another has replaced it.
@@ -127,6 +128,29 @@ fn missed_by_the_first(cluster: &Cluster, words: &str) -> Delta {
     let delta = commit.unwrap().told.unwrap();
     cluster.node(2).replica().apply(&delta, now, false).unwrap();
     delta
+}
+
+#[test]
+fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
+    let read = |plant| {
+        simulate(async move {
+            let mut config = config(3, 3, 1);
+            config.options.sync_interval = Duration::from_secs(3_600);
+            let cluster = Cluster::in_world(started_with(config, 0, plant).await).await;
+            assert_eq!(cluster.ask(0, STRICT, "SET k old").await, Reply::ok());
+            sleep(Duration::from_secs(2)).await;
+            missed_by_the_first(&cluster, "DEL k");
+            let terms = &cluster.node(0).coordinator.terms;
+            terms.revoke_authority(Partition(0));
+            let read = cluster.ask(0, STRICT, "GET k").await;
+            cluster.world.end();
+            read
+        })
+    };
+    assert_eq!(
+        [read(None), read(Some(Plant::RowsWithoutDeletions))],
+        [Reply::Nil, bulk("old")]
+    );
 }
 
 /// The coordinator has the writes `before`, and has missed `removed` and its `removal`. It gets `removed`, as
