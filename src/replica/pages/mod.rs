@@ -16,9 +16,9 @@
 //! cost every write.
 
 mod blob;
-mod changes;
 mod frozen;
 mod layout;
+mod paging;
 mod reclaim;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -31,11 +31,11 @@ use parking_lot::Mutex;
 
 pub use self::blob::NewBlob;
 use self::blob::{Blob, BlobStore, BlobTable};
-pub(super) use self::changes::PageChanges;
 pub(super) use self::frozen::FrozenPages;
 #[cfg(feature = "sim")]
 pub use self::frozen::load_stored;
 use self::layout::{PageRows, PageSource};
+pub(super) use self::paging::PageChanges;
 use self::reclaim::Garbage;
 use crate::base::budget::Budget;
 use crate::base::kind::{Kind, Tag};
