@@ -526,6 +526,9 @@ impl Net {
                 0.05
             }
             Request::Execute { .. }
+            | Request::Lent {
+                is_delta: false, ..
+            }
             | Request::Clear { .. }
             | Request::Await(_)
             | Request::Leave(_) => 0.0,
