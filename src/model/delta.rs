@@ -2,6 +2,7 @@
 
 use bytes::{BufMut, Bytes};
 
+use super::{KeySet, RowKey};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, Partition, Region};
 use crate::causality::dot::{put_dots, read_dots};
@@ -56,6 +57,13 @@ impl Delta {
         }
     }
 
+    /// The keys that it changes.
+    pub fn keys(&self) -> KeySet {
+        let tokens = self.rows.iter().map(|(row, _)| RowKey::token_of(row));
+        let keys = self.clear.is_none().then(|| tokens.collect()).flatten();
+        keys.unwrap_or_else(KeySet::all)
+    }
+
     /// Whether it consists of increments. Those are never withdrawn: they count wherever they stand in the order of
     /// things, and only what was replied is to be computed again.
     pub fn only_shares(&self) -> bool {
@@ -104,7 +112,7 @@ impl Delta {
     }
 
     /// The texts of its new versions that are not whole, each with its row and its dot.
-    pub fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> {
+    pub fn large_texts(&self) -> impl Iterator<Item = (&Bytes, Dot, &Text)> + Clone {
         self.rows.iter().flat_map(|(row, change)| {
             change.new.iter().filter_map(move |version| {
                 let text = version.payload.text()?;

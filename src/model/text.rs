@@ -11,7 +11,7 @@ use crate::base::budget::{Budget, COUNTED_FROM};
 use crate::causality::text::{Edited, LargeText, TextSource, lay_over};
 use crate::causality::{Cell, Text};
 
-/// The sizes from which on values and messages are handled in parts, in bytes. None of them is part of a format, so nodes
+/// The sizes from which on values and messages are handled in parts, in bytes or rows. None of them is part of a format, so nodes
 /// need not agree on them, and the simulator makes them tiny.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TextSizes {
@@ -25,6 +25,8 @@ pub struct TextSizes {
     pub message: usize,
     /// One such part.
     pub part: usize,
+    /// Work on so many rows is long: it reserves its keys, and leaves the rest of their region to others.
+    pub long_rows: usize,
 }
 
 impl Default for TextSizes {
@@ -35,6 +37,7 @@ impl Default for TextSizes {
             blob: 4 << 20,
             message: 1 << 20,
             part: 256 << 10,
+            long_rows: 1 << 10,
         }
     }
 }

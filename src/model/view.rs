@@ -41,6 +41,9 @@ pub enum Fault {
     /// A collection that is asked for places has more rows than are counted at a time: to be asked again.
     #[error("a large collection is still being counted")]
     Uncounted,
+    /// The command has to start over, and will: nobody is told this.
+    #[error("it has to start over")]
+    Stopped,
     /// A large value does not fit beside what is in flight.
     #[error("{NO_MEMORY}")]
     NoMemory,

@@ -121,11 +121,7 @@ impl Node {
                 self.answer_late(answer)
             }
             Request::Apply { .. } | Request::Keep { .. } => self.receive(from, request),
-            Request::Lent {
-                loan,
-                region,
-                is_delta,
-            } => self.answer_lent(from, (loan, region, is_delta)),
+            Request::Lent { loan, region, keys } => self.answer_lent(from, (loan, region, keys)),
             Request::Read(number, range) => {
                 let transfers = self.coordinator.transfers.clone();
                 async move { transfers.read(number, range).await }.boxed()
@@ -140,6 +136,9 @@ impl Node {
                 now(terms.map_or_else(|| Response::Refused("forgotten".into()), Response::Terms))
             }
             Request::Claim(claims) => self.grant(&claims),
+            Request::Writing(partitions) => now(Response::Terms(
+                self.coordinator.terms.with_slow_writes(&partitions),
+            )),
             Request::Row { region, row, dots } => {
                 if !self.replica().knows(region) {
                     now(stranger(region))
@@ -640,6 +639,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Leave(_)
             | Request::Enough(_)
             | Request::Progress(_)
+            | Request::Writing(_)
             | Request::Backup { .. }
     )
 }

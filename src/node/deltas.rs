@@ -1,8 +1,8 @@
 //! Deltas from peers: applied, and acknowledged once they are stored.
 //!
 //! Nearly all take effect at once. One with a large value waits until that is fetched, and one with a patch waits for
-//! the version that it changes, which is fetched from the sender if it is not on its way. Later patches of the same row
-//! wait in line behind them; all other deltas go ahead.
+//! the version that it changes, which is fetched from the sender if it is not on its way. Later changes of the same rows
+//! wait in line behind them, or the earlier one would seem to be in conflict with them. All other deltas go ahead.
 
 use std::sync::Arc;
 
@@ -16,13 +16,15 @@ use crate::base::id::{NodeId, Region};
 use crate::causality::text::LargeText;
 use crate::causality::{Dot, RowChange, Text};
 use crate::metrics;
-use crate::model::{Delta, Fault};
+use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{Request, Response};
 use crate::replica::Applied;
 use crate::replication::repair::sync::SyncError;
 
 /// Most requests that wait in lines. Further deltas are refused, and syncs make up for them.
 pub(super) const MOST_IN_LINE: usize = 65_536;
+/// For so many of its rows a delta stands in line, beside those with large values.
+const ROWS_IN_LINE: usize = 256;
 
 impl Node {
     /// Answers [`Request::Apply`] and [`Request::Keep`].
@@ -35,10 +37,10 @@ impl Node {
             return now(stranger(region));
         }
         let is_lent = |piece: &Text| matches!(piece.large(), Some(LargeText::Lent(_)));
-        let waits = |(row, _, text): (_, _, &Text)| {
-            text.pieces().any(is_lent) || lines.is_taken(region, row)
-        };
-        if !delta.large_texts().any(waits) {
+        let has_loan = |(.., text): (_, _, &Text)| text.pieces().any(is_lent);
+        let rows = delta.rows.iter().take(ROWS_IN_LINE).map(|(row, _)| row);
+        let rows = rows.chain(delta.large_texts().map(|(row, ..)| row));
+        if !delta.large_texts().any(has_loan) && !lines.is_any_taken(region, rows.clone()) {
             match self.take_in(from, &request) {
                 Err(Fault::NoBase(_)) => {}
                 taken => return taken.unwrap_or_else(|fault| now(refused(fault))),
@@ -47,7 +49,7 @@ impl Node {
         if lines.turns() >= MOST_IN_LINE {
             return now(Response::Refused("too many changes wait here".into()));
         }
-        let mut turn = lines.enter(region, delta.large_texts().map(|(row, ..)| row.clone()));
+        let mut turn = lines.enter(region, rows.cloned());
         let this = self.clone();
         async move {
             turn.wait().await;
@@ -73,7 +75,9 @@ impl Node {
         transfers.fetch_texts((from, region), delta, false).await?;
         let mut fetched: Vec<Bytes> = Vec::new();
         loop {
-            self.coordinator.await_region(region).await;
+            self.coordinator
+                .await_keys(region, || request.keys().unwrap_or_else(KeySet::all))
+                .await;
             let row = match self.take_in(from, request) {
                 Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
                 taken => return Ok(taken?),

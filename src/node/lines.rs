@@ -1,9 +1,8 @@
-//! Requests that cannot take effect at once: lent ones, and those for a region that long work holds. They wait in their
-//! region's line, in a task of their own, so that the link goes on with all others.
+//! Requests that cannot take effect at once: lent ones, and those for keys that long work holds. They wait in their
+//! region's line, in a task of their own, so that the link goes on with all others. Requests for other keys go ahead.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::FutureExt;
 use tokio::task::yield_now;
 
@@ -14,6 +13,7 @@ use crate::base::id::{NodeId, Region};
 use crate::causality::text::Loan;
 use crate::commands::CommandError;
 use crate::env::blocking;
+use crate::model::KeySet;
 use crate::peer::{Request, Response};
 use crate::replication::transfer::{TransferError, Turn};
 
@@ -25,8 +25,9 @@ impl Node {
     pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
         let lines = &self.coordinator.transfers.lines;
         let is_long = is_long(&request);
+        let keys = || request.keys().unwrap_or_else(KeySet::all);
         let waits = |region: &Region| {
-            is_long || lines.is_taken(*region, &Bytes::new()) || self.replica().is_held(*region)
+            is_long || lines.has_waiting(*region, keys) || self.replica().is_held(*region, &keys)
         };
         let Some(region) = request.region().filter(waits) else {
             return self.answer_now(from, request);
@@ -34,7 +35,8 @@ impl Node {
         if lines.turns() >= MOST_IN_LINE {
             return now(Response::Refused("too many requests wait here".into()));
         }
-        let (this, turn) = (self.clone(), self.enter_line(region));
+        let turn = lines.enter_region(region, &request.keys().unwrap_or_default());
+        let this = self.clone();
         async move { this.answer_in_turn(from, request, region, turn).await }.boxed()
     }
 
@@ -42,12 +44,14 @@ impl Node {
     pub(super) fn answer_lent(
         self: &Arc<Self>,
         from: NodeId,
-        (loan, region, is_delta): (Loan, Region, bool),
+        (loan, region, keys): (Loan, Region, Option<KeySet>),
     ) -> Answer {
         if !self.replica().knows(region) {
             return now(stranger(region));
         }
-        let (this, turn) = (self.clone(), is_delta.then(|| self.enter_line(region)));
+        let lines = &self.coordinator.transfers.lines;
+        let turn = keys.map(|keys| lines.enter_region(region, &keys));
+        let (this, is_delta) = (self.clone(), turn.is_some());
         let came_ms = self.env.uptime_ms();
         async move {
             let transfers = &this.coordinator.transfers;
@@ -87,11 +91,6 @@ impl Node {
         .boxed()
     }
 
-    fn enter_line(&self, region: Region) -> Turn {
-        let lines = &self.coordinator.transfers.lines;
-        lines.enter(region, [Bytes::new()].into_iter())
-    }
-
     async fn answer_in_turn(
         self: Arc<Self>,
         from: NodeId,
@@ -102,7 +101,8 @@ impl Node {
         // The link looks once whether an answer is ready.
         yield_now().await;
         turn.wait().await;
-        self.coordinator.await_region(region).await;
+        let keys = || request.keys().unwrap_or_else(KeySet::all);
+        self.coordinator.await_keys(region, keys).await;
         // Freeing a large delta takes a while too, after its region's lock is released.
         let under_way = is_long(&request).then(|| self.coordinator.progress.begin(region));
         let answer = self.answer_now(from, request);

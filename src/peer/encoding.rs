@@ -26,6 +26,7 @@ use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
 use crate::commands::acl::UserRecord;
+use crate::model::KeySet;
 use crate::model::delta::{put_region, read_region};
 use crate::replica::{Difference, LeafHashes, Tally};
 use crate::resp::Reply;
@@ -247,21 +248,21 @@ impl Request {
                 out.put_u8(37);
                 out.put_u64(*number);
             }
-            Request::Lent {
-                loan,
-                region,
-                is_delta,
-            } => {
+            Request::Lent { loan, region, keys } => {
                 out.put_u8(50);
                 loan.put(out);
                 put_region(*region, out);
-                out.put_u8((*is_delta).into());
+                put_option(out, keys.as_ref(), |out, keys| keys.put(out));
             }
             Request::Read(number, range) => {
                 out.put_u8(51);
                 out.put_u64(*number);
                 out.put_u32(range.start as u32);
                 out.put_u32(range.len() as u32);
+            }
+            Request::Writing(partitions) => {
+                out.put_u8(53);
+                put_all(out, partitions, |out, partition| out.put_u16(partition.0));
             }
             Request::Progress(regions) => {
                 out.put_u8(52);
@@ -389,7 +390,7 @@ impl Request {
             50 => Request::Lent {
                 loan: Loan::read(reader)?,
                 region: read_region(reader)?,
-                is_delta: reader.u8()? != 0,
+                keys: read_option(reader, KeySet::read)?,
             },
             51 => {
                 let (number, start) = (reader.u64()?, reader.u32()? as usize);
@@ -397,6 +398,7 @@ impl Request {
                 Request::Read(number, start..start + len)
             }
             52 => Request::Progress(read_all(reader, read_region)?),
+            53 => Request::Writing(read_all(reader, |reader| reader.u16().map(Partition))?),
             39 => Request::Describe,
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),

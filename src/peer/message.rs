@@ -19,7 +19,7 @@ use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
-use crate::model::Delta;
+use crate::model::{Delta, KeySet};
 use crate::replica::{
     Described, Difference, HeldVersions, LeafHashes, RangeFindings, Snapshot, Tally,
 };
@@ -215,13 +215,15 @@ pub enum Request {
         loan: Loan,
         /// The region that it is about.
         region: Region,
-        /// It carries a delta, and no command.
-        is_delta: bool,
+        /// The keys of its delta; none if it carries a command.
+        keys: Option<KeySet>,
     },
     /// These bytes of the loan of this number.
     Read(u64, Range<usize>),
     /// I am busy with something large in these regions, and getting on.
     Progress(Vec<Region>),
+    /// In which of these partitions, and under which terms, have you large writes that are not acknowledged yet?
+    Writing(Vec<Partition>),
     /// Do a step of an export of mine.
     Feed {
         /// Which export.

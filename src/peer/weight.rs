@@ -6,7 +6,7 @@ use super::encoding::put_execute;
 use super::message::{Request, Response};
 use crate::base::codec::put_varint;
 use crate::base::id::Region;
-use crate::model::Delta;
+use crate::model::{Delta, KeySet};
 use crate::replica::weigh;
 
 /// What an argument costs beside its bytes: a long list of short ones is slow as well.
@@ -44,6 +44,14 @@ impl Request {
             | Request::Snapshot(region)
             | Request::Incarnation(region) => Some(*region),
             _ => None,
+        }
+    }
+
+    /// The keys of its region that it needs; none if it is about the region as a whole.
+    pub fn keys(&self) -> Option<KeySet> {
+        match self {
+            Request::Row { row, .. } => Some(KeySet::of_row(row)),
+            request => request.delta().map(Delta::keys),
         }
     }
 

@@ -100,7 +100,9 @@ impl Replica {
         let texts = Arc::make_mut(&mut changed.after).dots_and_texts_mut();
         for (_, text) in texts.filter(|(dot, _)| changed.made.contains(dot)) {
             text.replace_pieces(&mut |piece| {
-                state.effort.spend(piece.len() / ROW_BYTES, &self.long_work);
+                state
+                    .effort
+                    .spend(piece.len() / ROW_BYTES, &self.long_work)?;
                 self.pages.to_send(piece)
             })?;
         }
@@ -132,7 +134,7 @@ impl Replica {
     ) -> Result<Applied, Fault> {
         let mut missed_updates = Vec::new();
         let mut conflict = false;
-        state.effort.spend(delta.rows.len(), &self.long_work);
+        state.effort.spend(delta.rows.len(), &self.long_work)?;
         self.check_bases(state, delta)?;
         if let Some(clear) = &delta.clear {
             self.receive_clear(state, delta.region, clear)?;

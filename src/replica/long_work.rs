@@ -1,73 +1,146 @@
-//! Work that holds a region's lock for long: a command with a million elements, a read of a large value.
+//! Work that takes long: a command with a million elements, a read of a large value.
 //!
-//! Nobody has to know beforehand that work will be long. Whatever holds the lock counts the rows that it touches, and past
-//! a few milliseconds' worth the region is noted here until the lock is released. The thread then hands its other tasks to
-//! the runtime, and requests for the region wait without a thread.
+//! Nobody has to know beforehand that work will be long. Whatever holds a region's lock counts the rows that it touches.
+//! Past a few milliseconds' worth, work that can start over is stopped, and goes on with a [reservation](super::reservation)
+//! of its keys. Other work keeps the lock, and so holds all keys of the region. Either is noted here. Its thread then hands
+//! its other tasks to the runtime, and requests for these keys wait without a thread.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::base::id::Region;
+use crate::model::{Fault, KeySet};
 
-/// Rows after which work is long.
-const LONG_ROWS: usize = 2_048;
 /// Bytes that take as long as a row.
-pub(super) const ROW_BYTES: usize = 1_024;
+pub const ROW_BYTES: usize = 1_024;
 /// How soon a waiter looks again whether it has another reason to go on.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Called in the thread of work that has become long. What it answers is dropped when that work ends.
 pub type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
 
-/// The regions that long work holds.
-#[derive(Default)]
+/// The keys that long work holds.
 pub struct LongWork {
-    held: Mutex<BTreeSet<Region>>,
+    /// Rows from which on work is long.
+    rows: usize,
+    held: Mutex<Vec<(Region, Arc<KeySet>)>>,
     count: AtomicUsize,
     ended: Notify,
+    ended_for_threads: Condvar,
     on_begin: OnceLock<OnLongWork>,
 }
 
-/// What the holder of a region's lock has done so far.
+/// What the holder of a region's lock, or of a reservation, has done so far.
 #[derive(Default)]
 pub(super) struct Effort {
     region: Option<Region>,
     rows: Cell<usize>,
+    /// Whether the work is stopped once it is long.
+    stops: bool,
+    stopped: Cell<Option<Stop>>,
     long: RefCell<Option<Held>>,
 }
 
-struct Held {
+/// Why work has to start over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stop {
+    /// It has turned out to be long.
+    Long,
+    /// It needs a key that it had not named, and does not hold.
+    Strayed,
+}
+
+/// Keys that are noted as held until this is dropped.
+pub(super) struct Held {
     all: Arc<LongWork>,
     region: Region,
-    _told: Option<Box<dyn Send>>,
+    keys: Arc<KeySet>,
+    told: Option<Box<dyn Send>>,
 }
 
 impl LongWork {
+    pub(super) fn new(rows: usize) -> Arc<LongWork> {
+        Arc::new(LongWork {
+            rows,
+            held: Mutex::default(),
+            count: AtomicUsize::new(0),
+            ended: Notify::new(),
+            ended_for_threads: Condvar::new(),
+            on_begin: OnceLock::new(),
+        })
+    }
+
     /// Installs what is told of long work. Call it once.
     pub fn on_begin(&self, tell: OnLongWork) {
         let _ = self.on_begin.set(tell);
     }
 
-    /// Whether long work holds a region.
-    pub fn holds(&self, region: Region) -> bool {
-        self.count.load(Ordering::Relaxed) > 0 && self.held.lock().contains(&region)
+    /// Whether work on so many rows is long.
+    pub fn is_long(&self, rows: usize) -> bool {
+        rows >= self.rows
     }
 
-    /// Waits until some long work has ended, a moment at most, unless the region is free.
-    pub async fn wait(&self, region: Region) {
+    /// Whether long work holds some of these keys of a region. Nearly always there is none, and `keys` is not called.
+    #[inline]
+    pub fn holds(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+        self.count.load(Ordering::Relaxed) > 0 && self.holds_any(region, keys)
+    }
+
+    #[cold]
+    fn holds_any(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+        let is_busy = self.held.lock().iter().any(|(at, _)| *at == region);
+        // Without the lock: finding the keys of a large command takes long.
+        let keys = is_busy.then(keys);
+        keys.is_some_and(|keys| overlaps(&self.held.lock(), region, &keys))
+    }
+
+    /// Whether long work holds all keys of a region.
+    pub(super) fn holds_whole(&self, region: Region) -> bool {
+        let is_whole =
+            |(at, keys): &(Region, Arc<KeySet>)| *at == region && **keys == KeySet::all();
+        self.count.load(Ordering::Relaxed) > 0 && self.held.lock().iter().any(is_whole)
+    }
+
+    /// Waits until some long work has ended, a moment at most. Answers false, at once, if the keys are free.
+    pub async fn wait(&self, region: Region, keys: &KeySet) -> bool {
         let ended = self.ended.notified();
-        if self.holds(region) {
+        let is_held = overlaps(&self.held.lock(), region, keys);
+        if is_held {
             let _ = timeout(LOOK, ended).await;
         }
+        is_held
     }
+
+    /// Blocks until the keys are free.
+    pub(super) fn block(&self, region: Region, keys: &KeySet) {
+        let mut held = self.held.lock();
+        self.ended_for_threads
+            .wait_while(&mut held, |held| overlaps(held, region, keys));
+    }
+
+    /// Notes keys as held. The caller has their region's lock.
+    pub(super) fn hold(self: &Arc<Self>, region: Region, keys: Arc<KeySet>) -> Held {
+        self.held.lock().push((region, keys.clone()));
+        self.count.fetch_add(1, Ordering::Relaxed);
+        Held {
+            all: self.clone(),
+            region,
+            keys,
+            told: None,
+        }
+    }
+}
+
+fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bool {
+    held.iter()
+        .any(|(at, held)| *at == region && held.overlaps(keys))
 }
 
 impl Effort {
@@ -79,36 +152,66 @@ impl Effort {
 
     /// It is about to be released.
     pub fn end(&mut self) {
+        self.stops = false;
+        self.stopped.set(None);
         *self.long.get_mut() = None;
     }
 
-    /// Counts rows that are about to be touched.
+    /// Says whether the work can start over from here on: it has changed nothing.
+    pub fn stop_when_long(&mut self, stops: bool) {
+        self.stops = stops;
+    }
+
+    /// Why the work has to start over, if it has to. A command may have ignored the error that told it.
+    pub fn stopped(&self) -> Option<Stop> {
+        self.stopped.get()
+    }
+
+    /// Stops the work, and answers the error that ends its command.
+    #[cold]
+    pub fn stop(&self, why: Stop) -> Fault {
+        self.stopped.set(self.stopped.get().or(Some(why)));
+        Fault::Stopped
+    }
+
+    /// Counts rows that are about to be touched. Fails if the work is to stop.
     #[inline]
-    pub fn spend(&self, rows: usize, all: &Arc<LongWork>) {
-        let before = self.rows.replace(self.rows.get().saturating_add(rows));
-        if self.rows.get() >= LONG_ROWS && before < LONG_ROWS {
-            self.become_long(all);
+    pub fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
+        self.rows.set(self.rows.get().saturating_add(rows));
+        if all.is_long(self.rows.get()) {
+            return self.be_long(all);
         }
+        Ok(())
     }
 
     #[cold]
-    fn become_long(&self, all: &Arc<LongWork>) {
-        let Some(region) = self.region else { return };
-        all.held.lock().insert(region);
-        all.count.fetch_add(1, Ordering::Relaxed);
-        self.long.replace(Some(Held {
-            all: all.clone(),
-            region,
-            _told: all.on_begin.get().map(|tell| tell(region)),
-        }));
+    fn be_long(&self, all: &Arc<LongWork>) -> Result<(), Fault> {
+        if self.stops {
+            return Err(self.stop(Stop::Long));
+        }
+        let mut long = self.long.borrow_mut();
+        if let Some(region) = self.region.filter(|_| long.is_none()) {
+            long.insert(all.hold(region, Arc::new(KeySet::all())))
+                .tell();
+        }
+        Ok(())
+    }
+}
+
+impl Held {
+    /// Tells of the work, in its own thread. That may take a moment.
+    pub fn tell(&mut self) {
+        self.told = self.all.on_begin.get().map(|tell| tell(self.region));
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.all.held.lock().remove(&self.region);
+        let is_own = |(_, keys): &(Region, Arc<KeySet>)| Arc::ptr_eq(keys, &self.keys);
+        self.all.held.lock().retain(|held| !is_own(held));
         self.all.count.fetch_sub(1, Ordering::Relaxed);
         self.all.ended.notify_waiters();
+        self.all.ended_for_threads.notify_all();
     }
 }
 

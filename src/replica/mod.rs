@@ -6,7 +6,8 @@
 //! merge  (a sync's row)      ┘
 //! ```
 //!
-//! Everything up to the committer's queue happens at once, under the region's lock, and is visible to the next reader;
+//! Everything up to the committer's queue happens at once, under the region's lock or a [reservation] of the keys, and is
+//! visible to the next reader;
 //! what must survive waits for the [`Commit`]'s ticket. So the order of commits is the order of changes, and a
 //! connection's commands may follow each other without waiting for the disk.
 //!
@@ -32,6 +33,7 @@ mod policy_switch;
 mod reclaim;
 mod region;
 mod region_table;
+mod reservation;
 mod seen;
 mod sendable;
 mod shown;
@@ -42,12 +44,14 @@ mod terms;
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::base::id::{ActorId, NodeId, Region};
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Known, Moment, RowAnswer, RowChange, Stamp};
 use crate::model::compact::CompactLimits;
 use crate::model::look::RowPage;
-use crate::model::{Changed, Delta, Draft, DraftContext, Fault, RowKey, RowSource, View};
+use crate::model::{Changed, Delta, Draft, DraftContext, Fault, KeySet, RowKey, RowSource, View};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, StoreError, SyncPolicy, Ticket};
 
@@ -59,7 +63,7 @@ use self::hints::NewHint;
 pub use self::hints::{Hint, HintStats, Hints};
 pub use self::identity::{Identity, LAST_KEY};
 pub use self::intake::{Intake, IntakeGate};
-pub use self::long_work::LongWork;
+pub use self::long_work::{LongWork, ROW_BYTES};
 pub use self::new_siblings::NewSiblings;
 pub use self::open::{Options, ReplicaOpenError};
 #[cfg(feature = "sim")]
@@ -75,6 +79,8 @@ use self::region::RegionState;
 pub use self::region::Tally;
 pub use self::region_table::Busy;
 use self::region_table::RegionTable;
+use self::reservation::Access;
+pub use self::reservation::{Length, Reach};
 pub use self::shown::Hiding;
 use self::stamps::Stamps;
 pub use self::sync::compare::LeafRows;
@@ -185,14 +191,14 @@ impl Replica {
         &self.pages
     }
 
-    /// The regions that work holds for long.
+    /// The keys that work holds for long.
     pub fn long_work(&self) -> &LongWork {
         &self.long_work
     }
 
-    /// Whether taking a region's lock would take more than a moment. May wait for that moment.
-    pub fn is_held(&self, region: Region) -> bool {
-        self.knows(region) && self.regions.is_held(region)
+    /// Whether getting at these keys would take more than a moment. May wait for that moment.
+    pub fn is_held(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+        self.knows(region) && self.regions.is_held(region, keys)
     }
 
     /// The taps that note changed keys for followers.
@@ -217,7 +223,7 @@ impl Replica {
         self.policy.tend()?;
         let farthest = self
             .regions()
-            .filter_map(|region| self.regions.existing(region).map(|state| state.counter))
+            .filter_map(|region| Some(self.regions.existing_beside(region)?.counter))
             .max();
         self.identity.renew(farthest.unwrap_or_default())
     }
@@ -280,57 +286,73 @@ impl Replica {
 
     /// Reads rows of a region.
     pub fn view<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> T {
-        self.look(region, now, |view, _| read(view))
+        match self.regions.existing_for(region, &KeySet::all) {
+            Ok(Some(state)) => self.look(&state, region, now, read),
+            found => self.look_at_rows(&mut Unread(found.map(drop)), region, now, read),
+        }
     }
 
-    /// Like [`Replica::view`], for reads that may ask for ranks in a large collection. The first
-    /// such read counts the rows in turns, releasing the lock in between; `read` starts over in
-    /// each turn.
-    pub fn view_in_turns<T>(
+    /// Like [`Replica::view`], for a command: `read` may be started over. It is when it is long, and between the turns in
+    /// which the rows of a large collection are counted for the first read by rank.
+    pub fn view_keys<T>(
         &self,
-        region: Region,
+        (region, reach): (Region, Reach),
         now: u64,
         mut read: impl FnMut(&mut View) -> T,
     ) -> T {
+        if !self.regions.exists(region) {
+            return self.look_at_rows(&mut Unread(Ok(())), region, now, read);
+        }
         loop {
-            if let (answer, false) = self.turn(region, now, &mut read) {
-                return answer;
+            let turn = |state: &mut Access| Ok(self.turn(state, region, now, &mut read));
+            match self.within(region, reach, turn) {
+                Ok((answer, false)) => return answer,
+                Ok((_, true)) => {}
+                Err(busy) => return self.look_at_rows(&mut Unread(Err(busy)), region, now, read),
             }
         }
     }
 
-    /// One turn of [`Replica::view_in_turns`]; also returns whether another is needed.
-    fn turn<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> (T, bool) {
-        self.look(region, now, |view, state| {
-            let count_in_turns =
-                |yes| state.is_some_and(|state| state.ranks.borrow_mut().count_in_turns(yes));
-            count_in_turns(true);
-            let answer = read(view);
-            (answer, count_in_turns(false))
-        })
+    /// One turn of [`Replica::view_keys`]; also returns whether another is needed.
+    fn turn<T>(
+        &self,
+        state: &RegionState,
+        region: Region,
+        now: u64,
+        read: impl FnOnce(&mut View) -> T,
+    ) -> (T, bool) {
+        state.ranks.borrow_mut().count_in_turns(true);
+        let answer = self.look(state, region, now, read);
+        (answer, state.ranks.borrow_mut().count_in_turns(false))
     }
 
     fn look<T>(
         &self,
+        state: &RegionState,
         region: Region,
         now: u64,
-        read: impl FnOnce(&mut View, Option<&RegionState>) -> T,
+        read: impl FnOnce(&mut View) -> T,
     ) -> T {
-        let moment = Moment {
-            now,
-            stamp: Stamp::at(now),
-        };
-        let read_from = |rows: &mut dyn RowSource, state: Option<&RegionState>| {
-            read(&mut View::new(rows, &self.sealer, region.db, moment), state)
-        };
-        match self.regions.existing_soon(region) {
-            Err(busy) => read_from(&mut Unread(Err(busy)), None),
-            Ok(Some(state)) if self.intake.check_stored(&state).is_err() => {
-                read_from(&mut Unread(self.intake.check_sound()), None)
-            }
-            Ok(Some(state)) => read_from(&mut self.rows(&state), Some(&state)),
-            Ok(None) => read_from(&mut NoRows, None),
+        match self.intake.check_stored(state) {
+            Ok(()) => self.look_at_rows(&mut self.rows(state), region, now, read),
+            failed => self.look_at_rows(&mut Unread(failed), region, now, read),
         }
+    }
+
+    fn look_at_rows<T>(
+        &self,
+        rows: &mut dyn RowSource,
+        region: Region,
+        now: u64,
+        read: impl FnOnce(&mut View) -> T,
+    ) -> T {
+        let stamp = Stamp::at(now);
+        read(&mut View::new(
+            rows,
+            &self.sealer,
+            region.db,
+            Moment { now, stamp },
+        ))
     }
 
     /// Runs `change` over a draft of a region and commits what it changed. An error of its own
@@ -344,45 +366,85 @@ impl Replica {
         change: impl FnOnce(&mut Draft) -> Result<T, E>,
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
+        let mut change = Some(change);
+        let once = |draft: &mut Draft| change.take().ok_or(Fault::Stopped)?(draft);
+        self.update_keys((region, Reach::WHOLE), now, || Ok(()), once, replicate)
+    }
+
+    /// Like [`Replica::update`], for a command: `change` may be started over, and only its last draft counts. `admit` may
+    /// refuse it whenever it has just got its keys.
+    pub fn update_keys<T, S, E: From<Fault>>(
+        &self,
+        (region, reach): (Region, Reach),
+        now: u64,
+        admit: impl Fn() -> Result<(), E>,
+        mut change: impl FnMut(&mut Draft) -> Result<T, E>,
+        mut replicate: Option<impl FnOnce(Delta, bool) -> S>,
+    ) -> Result<(T, Option<Commit<S>>), E> {
         self.intake.check_takes(Intake::Removals)?;
-        let mut state = self.regions.lock_soon(region)?;
-        let context = DraftContext {
+        self.within(region, reach, |state| {
+            admit()?;
+            loop {
+                let mut row_source = self.rows(state);
+                let context = self.draft_context(state, region, now);
+                let mut draft = Draft::new(&mut row_source, &self.sealer, context);
+                let answer = change(&mut draft);
+                let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
+                let (changed, counter) = draft.finish();
+                self.identity.refuse_unissued(state, || unissued)?;
+                let answer = answer?;
+                if changed.is_empty() {
+                    return Ok((answer, None));
+                }
+                state.effort.spend(changed.len(), &self.long_work)?;
+                if state.effort.stopped().is_some() {
+                    return Err(Fault::Stopped.into());
+                }
+                self.intake.check_changed(&changed)?;
+                if state.take_dots(counter) {
+                    let draft = (changed, counter, conditional);
+                    let commit = self.commit(state, region, draft, replicate.take())?;
+                    return Ok((answer, Some(commit)));
+                }
+            }
+        })
+    }
+
+    fn draft_context(&self, state: &RegionState, region: Region, now: u64) -> DraftContext {
+        DraftContext {
             region,
             partitions: self.partitions,
             moment: self.stamps.tick(now),
             actor: state.dot(0).actor,
             counter: state.counter,
             forgot: state.forgot,
-        };
-        let mut row_source = self.rows(&state);
-        let mut draft = Draft::new(&mut row_source, &self.sealer, context);
-        let answer = change(&mut draft);
-        let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
-        let (changed, counter) = draft.finish();
-        self.identity.refuse_unissued(&state, || unissued)?;
-        let answer = answer?;
-        if changed.is_empty() {
-            return Ok((answer, None));
         }
-        self.intake.check_changed(&changed)?;
+    }
+
+    /// Commits the rows of a draft, which has given the dots up to `counter`.
+    #[inline]
+    fn commit<S>(
+        &self,
+        state: &mut Access,
+        region: Region,
+        (changed, counter, conditional): (SmallVec<[Changed; 1]>, u64, bool),
+        replicate: Option<impl FnOnce(Delta, bool) -> S>,
+    ) -> Result<Commit<S>, Fault> {
+        state.effort.stop_when_long(false);
+        let last = state.dot(counter);
         if counter > state.counter {
-            self.identity.cover(context.actor, counter)?;
+            self.identity.cover(last.actor, counter)?;
         }
         let fan_out = replicate.is_some().then_some(conditional);
         let took_sums = changed.iter().any(Changed::takes_sums);
-        let (delta, ticket) = self.commit_draft(&mut state, region, changed, counter, fan_out)?;
-        let told = replicate.map(|replicate| replicate(delta, conditional));
-        let last = Dot::new(context.actor, counter);
-        Ok((
-            answer,
-            Some(Commit {
-                last,
-                ticket,
-                told,
-                conditional,
-                took_sums,
-            }),
-        ))
+        let (delta, ticket) = self.commit_draft(state, region, changed, counter, fan_out)?;
+        Ok(Commit {
+            last,
+            ticket,
+            told: replicate.map(|replicate| replicate(delta, conditional)),
+            conditional,
+            took_sums,
+        })
     }
 
     /// Applies a peer's delta: idempotent, in any order. If its command is `conditional`, looks for what that had not seen.
@@ -411,7 +473,12 @@ impl Replica {
     ) -> Result<Applied, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         self.stamps.observe(delta, now);
-        let mut state = self.regions.lock_soon(delta.region)?;
+        let is_long = delta.clear.is_none() && self.long_work.is_long(delta.rows.len());
+        let reach = Reach {
+            keys: &|| delta.keys(),
+            length: if is_long { Length::Long } else { Length::Any },
+        };
+        let mut state = self.access(delta.region, reach)?;
         self.identity
             .refuse_unissued(&state, || delta_names_unissued(&state, delta))?;
         self.apply_locked(&mut state, delta, conditional.then_some(now), hint)
@@ -425,7 +492,7 @@ impl Replica {
         theirs: &[Dot],
     ) -> Result<RowAnswer, Fault> {
         self.intake.check_sound()?;
-        let state = self.regions.lock_soon(region)?;
+        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
         self.identity
             .refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
         let cell = self.rows(&state).head(row)?;
@@ -446,7 +513,7 @@ impl Replica {
         row: &bytes::Bytes,
         answer: &RowAnswer,
     ) -> Result<RowChange, Fault> {
-        let state = self.regions.lock_soon(region)?;
+        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
         let cell = self.rows(&state).head(row)?;
         let hides = self.hides(&state, row)?;
         let known = Known {
@@ -483,7 +550,7 @@ impl Replica {
 
     /// The cell of a row as this replica has it.
     pub fn cell(&self, region: Region, row: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
-        match self.regions.existing_soon(region)? {
+        match self.regions.existing_for(region, &|| KeySet::of_row(row))? {
             Some(state) => {
                 self.intake.check_stored(&state)?;
                 self.rows(&state).head(row)
@@ -502,7 +569,7 @@ impl Replica {
 
     /// Whether the effect of `dot` is here.
     pub fn has(&self, region: Region, dot: Dot) -> bool {
-        self.regions.existing(region).is_some_and(|state| {
+        self.regions.existing_beside(region).is_some_and(|state| {
             // A question about an unissued own dot puts the actor in doubt. The answer is no either
             // way.
             let _ = self
@@ -515,7 +582,7 @@ impl Replica {
     /// The ticket of a region's latest change.
     pub fn submitted(&self, region: Region) -> Ticket {
         self.regions
-            .existing(region)
+            .existing_beside(region)
             .map(|state| state.last)
             .unwrap_or_default()
     }
@@ -523,7 +590,7 @@ impl Replica {
     /// The tally of a region.
     pub fn tally(&self, region: Region) -> Tally {
         self.regions
-            .existing(region)
+            .existing_beside(region)
             .map(|state| state.tally())
             .unwrap_or_default()
     }
@@ -531,7 +598,7 @@ impl Replica {
     /// The number and sum of a region's deadlines.
     pub fn ends(&self, region: Region) -> ExpirySum {
         self.regions
-            .existing(region)
+            .existing_beside(region)
             .map(|state| state.expiry_index.sum())
             .unwrap_or_default()
     }
@@ -566,7 +633,7 @@ impl Replica {
     }
 }
 
-/// The rows of a region of which the store lacks what memory has.
+/// The rows of a region that was never written, or why they cannot be read.
 struct Unread(Result<(), Fault>);
 
 impl RowSource for Unread {
@@ -576,23 +643,6 @@ impl RowSource for Unread {
 
     fn range(&mut self, _: &bytes::Bytes, _: &bytes::Bytes, _: usize) -> Result<RowPage, Fault> {
         self.0.clone().map(|()| (Vec::new(), None))
-    }
-
-    fn clock(&self) -> Clock {
-        Clock::new()
-    }
-}
-
-/// The rows of a region that was never written.
-struct NoRows;
-
-impl RowSource for NoRows {
-    fn head(&mut self, _: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
-        Ok(Arc::default())
-    }
-
-    fn range(&mut self, _: &bytes::Bytes, _: &bytes::Bytes, _: usize) -> Result<RowPage, Fault> {
-        Ok((Vec::new(), None))
     }
 
     fn clock(&self) -> Clock {

@@ -90,7 +90,7 @@ impl Replica {
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));
-        let long_work = Arc::<LongWork>::default();
+        let long_work = LongWork::new(options.text_sizes.long_rows);
         let life = options.fresh_actor.0.to_be_bytes();
         let first_id = xxh3_64_with_seed(&life, committer.current_batch());
         let pages = Pages::new(

@@ -4,7 +4,7 @@
 use super::{Commit, Replica};
 use crate::base::id::Region;
 use crate::causality::Dot;
-use crate::model::{Delta, Draft, Fault, RowSource, WriteOutcome};
+use crate::model::{Delta, Draft, Fault, KeySet, RowSource, WriteOutcome};
 
 impl Replica {
     /// The outcome of the versions that an attempt wrote, at `now` (milliseconds since the epoch):
@@ -15,7 +15,7 @@ impl Replica {
         attempt: &Delta,
         now: u64,
     ) -> Result<WriteOutcome, Fault> {
-        let Some(state) = self.regions.existing(region) else {
+        let Some(state) = self.regions.existing_for(region, &|| attempt.keys())? else {
             return Ok(WriteOutcome::Replaced);
         };
         let mut worst = WriteOutcome::Stands;
@@ -28,7 +28,7 @@ impl Replica {
 
     /// A dot of this node's actor after which it has issued none in a region.
     pub fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
-        let state = self.regions.existing_soon(region)?;
+        let state = self.regions.existing_for(region, &KeySet::default)?;
         let life = self.identity.life();
         let counter = state
             .filter(|state| state.actor == Some(life.actor))
@@ -39,7 +39,7 @@ impl Replica {
     /// Whether another actor's change may have reached a region since this node issued `dot`.
     pub fn has_learned_since(&self, region: Region, dot: Dot) -> bool {
         self.regions
-            .existing(region)
+            .existing_beside(region)
             .is_none_or(|state| state.has_learned_since(dot))
     }
 

@@ -16,15 +16,15 @@ use super::cache::pending::PendingRows;
 use super::cache::queue_ends::QueueEndCache;
 use super::cache::ranks::Ranks;
 use super::identity::ActorLife;
-use super::long_work::Effort;
+use super::long_work::{Effort, Stop};
 use super::reclaim::expiry_index::{ExpiryIndex, end_of};
 use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Payload, RowChange};
-use crate::model::Visible;
 use crate::model::delta::put_region;
 use crate::model::look::{kind_of_head, next_end_of_head};
+use crate::model::{Fault, KeySet, Visible};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
@@ -84,6 +84,17 @@ pub struct RegionState {
     pub has_pages: bool,
     /// What the holder of the lock has done so far.
     pub(super) effort: Effort,
+    /// The keys that this state stands for while some are [reserved](super::reservation).
+    pub(super) fence: Option<Fence>,
+}
+
+/// Which keys a state stands for.
+#[derive(Debug)]
+pub(super) enum Fence {
+    /// These, which are reserved.
+    Within(Arc<KeySet>),
+    /// All others.
+    Around(Arc<KeySet>),
 }
 
 /// The tally of a region; never merged.
@@ -254,6 +265,93 @@ impl RegionState {
         }
     }
 
+    /// The keys that long work has reserved, and that this state does not stand for meanwhile.
+    #[inline]
+    pub fn reserved(&self) -> Option<&Arc<KeySet>> {
+        match &self.fence {
+            Some(Fence::Around(keys)) => Some(keys),
+            _ => None,
+        }
+    }
+
+    /// Stops work that comes to a row of a key that this state does not stand for.
+    #[inline]
+    pub fn check_fence(&self, row: &[u8]) -> Result<(), Fault> {
+        match &self.fence {
+            None => Ok(()),
+            Some(Fence::Within(keys)) if keys.has_row(row) => Ok(()),
+            Some(Fence::Around(keys)) if !keys.has_row(row) => Ok(()),
+            Some(_) => Err(self.effort.stop(Stop::Strayed)),
+        }
+    }
+
+    /// A state for work on some keys alone. It takes along what is remembered of their rows, and collects what it changes
+    /// of tree, counts and deadlines for [`RegionState::rejoin`].
+    pub fn split_off(&mut self, keys: &KeySet) -> RegionState {
+        let ended = std::mem::take(&mut self.ended).into_iter();
+        let (ended, others) = ended.partition(|row| keys.has_row(row));
+        self.ended = others;
+        RegionState {
+            clock: self.clock.clone(),
+            clear: self.clear.clone(),
+            hidden_until: self.hidden_until,
+            actor: self.actor,
+            counter: self.counter,
+            learned: NOTHING_LEARNED,
+            forgot: self.forgot,
+            skipped: self.skipped,
+            incarnation: self.incarnation,
+            tree: HashTree::new(),
+            counts: self.counts,
+            expiry_index: ExpiryIndex::of_moves(),
+            noted: false,
+            under: self.under,
+            pending: self.pending.get_mut().split_off(keys).into(),
+            queue_ends: self.queue_ends.get_mut().split_off(keys).into(),
+            ranks: self.ranks.get_mut().split_off(keys).into(),
+            last: self.last,
+            ended,
+            syncs_in_flight: self.syncs_in_flight.split_off(),
+            has_pages: self.has_pages,
+            effort: Effort::default(),
+            fence: None,
+        }
+    }
+
+    /// Issues dots from where `whole` has come to.
+    pub fn count_on_from(&mut self, whole: &RegionState) {
+        (self.actor, self.counter) = (whole.actor, whole.counter);
+        (self.forgot, self.skipped) = (whole.forgot, whole.skipped);
+    }
+
+    /// Takes in a state that was split off when the counts were `before`.
+    pub fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
+        self.clock.join(&part.clock);
+        if part.learned != NOTHING_LEARNED {
+            self.learn();
+        }
+        self.tree.toggle_all(&part.tree);
+        let count = |of: fn(&Tally) -> u64| {
+            (of(&self.counts) + of(&part.counts)).saturating_sub(of(before))
+        };
+        self.counts = Tally {
+            keys: count(|it| it.keys),
+            expiring: count(|it| it.expiring),
+            tombstones: count(|it| it.tombstones),
+            siblings: count(|it| it.siblings),
+            next_deadline: 0,
+        };
+        self.expiry_index.rejoin(&part.expiry_index);
+        self.noted |= part.noted;
+        self.pending.get_mut().rejoin(part.pending.get_mut());
+        self.queue_ends.get_mut().rejoin(part.queue_ends.get_mut());
+        self.ranks.get_mut().rejoin(part.ranks.get_mut());
+        self.last = self.last.max(part.last);
+        self.ended.append(&mut part.ended);
+        self.syncs_in_flight.rejoin(&mut part.syncs_in_flight);
+        self.has_pages |= part.has_pages;
+    }
+
     /// The tally.
     pub fn tally(&self) -> Tally {
         Tally {
@@ -337,6 +435,9 @@ impl RegionState {
         Ok(state)
     }
 }
+
+/// What a state that was split off has for `learned`, until it learns something.
+const NOTHING_LEARNED: u64 = u64::MAX;
 
 /// Without actor and counter: clocks were never forgotten, and said how far the node had counted.
 const OLD_RECORD_FORMAT: u8 = 1;

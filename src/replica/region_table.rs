@@ -11,11 +11,14 @@ use super::identity::Identity;
 use super::long_work::LongWork;
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
-use crate::model::Fault;
+use crate::model::{Fault, KeySet};
 use crate::ring::partition::Partitions;
 
 /// Returns the error text for a region's waiters if a script has held the region for too long.
 pub type Busy = Box<dyn Fn(Region) -> Option<String> + Send + Sync>;
+
+/// Names the keys that some work needs. Called only while keys are reserved.
+type Keys<'a> = &'a dyn Fn() -> KeySet;
 
 /// The state of every region, each behind its own lock.
 pub(super) struct RegionTable {
@@ -106,43 +109,65 @@ impl RegionTable {
         let _ = self.busy.set(busy);
     }
 
-    /// The region's state, locked; made if it is new.
+    /// The region's state, locked, once none of its keys is reserved; made if it is new.
     pub fn lock(&self, region: Region) -> Locked<'_> {
+        loop {
+            if let Some(state) =
+                self.unless_reserved(region, self.lock_beside(region), &KeySet::all)
+            {
+                return state;
+            }
+        }
+    }
+
+    /// Locks a region if it exists.
+    pub fn existing(&self, region: Region) -> Option<Locked<'_>> {
+        self.exists(region).then(|| self.lock(region))
+    }
+
+    /// Like [`RegionTable::lock`], but does not wait for a reservation: for what reads no rows. The state has nothing of
+    /// the reservation's work until that is complete.
+    pub fn lock_beside(&self, region: Region) -> Locked<'_> {
         let state = self.state(region);
         let locked = state.try_lock().or_else(|| self.lock_briefly(region));
         let locked = locked.unwrap_or_else(|| block_in_place(|| state.lock()));
         self.following(region, locked)
     }
 
-    /// Locks a region if it exists.
-    pub fn existing(&self, region: Region) -> Option<Locked<'_>> {
-        self.states
-            .get(self.place(region))?
-            .get()
-            .map(|_| self.lock(region))
+    /// Like [`RegionTable::lock_beside`], but creates no region.
+    pub fn existing_beside(&self, region: Region) -> Option<Locked<'_>> {
+        self.exists(region).then(|| self.lock_beside(region))
     }
 
     /// Like [`RegionTable::lock`], for requests of clients and peers: fails with [`Fault::Busy`]
     /// once a script has held the region for too long.
     pub fn lock_soon(&self, region: Region) -> Result<Locked<'_>, Fault> {
-        let state = self.state(region);
-        let busy = || self.busy.get().and_then(|busy| busy(region));
-        let wait = || loop {
-            match (state.try_lock_for(USUAL), busy()) {
-                (Some(locked), _) => return Ok(locked),
-                (None, Some(told)) => return Err(Fault::Busy(told)),
-                (None, None) => {}
-            }
-        };
-        let locked = state.try_lock().or_else(|| self.lock_briefly(region));
-        let locked = locked.map_or_else(|| block_in_place(wait), Ok)?;
-        Ok(self.following(region, locked))
+        self.lock_for(region, &KeySet::all)
     }
 
-    /// Like [`RegionTable::lock_soon`], but creates no region.
-    pub fn existing_soon(&self, region: Region) -> Result<Option<Locked<'_>>, Fault> {
-        let state = self.states.get(self.place(region)).and_then(OnceLock::get);
-        state.map(|_| self.lock_soon(region)).transpose()
+    /// Like [`RegionTable::lock_soon`], but waits only for a reservation of some of these keys.
+    #[inline]
+    pub fn lock_for(&self, region: Region, keys: Keys) -> Result<Locked<'_>, Fault> {
+        let state = self.state(region);
+        loop {
+            let locked = state.try_lock().map_or_else(|| self.wait_for(region), Ok)?;
+            let locked = self.following(region, locked);
+            if let Some(state) = self.unless_reserved(region, locked, keys) {
+                return Ok(state);
+            }
+        }
+    }
+
+    /// Like [`RegionTable::lock_for`], but creates no region.
+    pub fn existing_for(&self, region: Region, keys: Keys) -> Result<Option<Locked<'_>>, Fault> {
+        let lock = || self.lock_for(region, keys);
+        self.exists(region).then(lock).transpose()
+    }
+
+    /// Whether a region has ever held something.
+    pub fn exists(&self, region: Region) -> bool {
+        let state = self.states.get(self.place(region));
+        state.is_some_and(|state| state.get().is_some())
     }
 
     /// Locks a region if it exists and is free. For prefetching only: its actor may be out of date.
@@ -151,16 +176,52 @@ impl RegionTable {
         state.try_lock().map(Locked)
     }
 
-    /// Whether a region's lock is held by work that does not end in a moment.
-    pub fn is_held(&self, region: Region) -> bool {
+    /// Whether a region's lock, or some of these keys, are held by work that does not end in a moment.
+    pub fn is_held(&self, region: Region, keys: Keys) -> bool {
         let state = self.states.get(self.place(region)).and_then(OnceLock::get);
-        state.is_some_and(|state| state.is_locked() && self.lock_briefly(region).is_none())
+        self.long_work.holds(region, keys)
+            || state.is_some_and(|state| state.is_locked() && self.lock_briefly(region).is_none())
+    }
+
+    /// Gives up a lock if some of these keys are reserved, and blocks until they are free.
+    #[inline]
+    fn unless_reserved<'a>(
+        &self,
+        region: Region,
+        state: Locked<'a>,
+        keys: Keys,
+    ) -> Option<Locked<'a>> {
+        let Some(reserved) = state.reserved() else {
+            return Some(state);
+        };
+        let keys = keys();
+        if !reserved.overlaps(&keys) {
+            return Some(state);
+        }
+        drop(state);
+        block_in_place(|| self.long_work.block(region, &keys));
+        None
+    }
+
+    /// Waits for a lock, until a script has held it for too long.
+    #[cold]
+    fn wait_for(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
+        let busy = || self.busy.get().and_then(|busy| busy(region));
+        let wait = || loop {
+            match (self.state(region).try_lock_for(USUAL), busy()) {
+                (Some(locked), _) => return Ok(locked),
+                (None, Some(told)) => return Err(Fault::Busy(told)),
+                (None, None) => {}
+            }
+        };
+        self.lock_briefly(region)
+            .map_or_else(|| block_in_place(wait), Ok)
     }
 
     /// Waits for a lock for as long as it is normally held, and not at all for long work.
     fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         (0..STEPS)
-            .take_while(|_| !self.long_work.holds(region))
+            .take_while(|_| !self.long_work.holds_whole(region))
             .find_map(|_| self.state(region).try_lock_for(USUAL / STEPS))
     }
 

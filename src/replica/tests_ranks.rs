@@ -86,7 +86,11 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
         (0..200).map(|at| format!("{:03}", 2 * at)).collect(),
     );
     let kin = RowKey::element(&row("k"), SET.tag(), b"");
-    while let (found, true) = replica.turn(REGION, 0, |view| view.row_at_rank(&kin, 70)) {
+    let turn = || {
+        let state = replica.regions.lock(REGION);
+        replica.turn(&state, REGION, 0, |view| view.row_at_rank(&kin, 70))
+    };
+    while let (found, true) = turn() {
         assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
         turns += 1;
         change(
@@ -97,7 +101,9 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
     assert!(turns > 5, "{turns}");
     for _ in 0..50 {
         replica
-            .view_in_turns(REGION, 0, |view| check_places(view, &there, &mut rng))
+            .view_keys((REGION, Reach::WHOLE), 0, |view| {
+                check_places(view, &there, &mut rng)
+            })
             .unwrap();
     }
     check_ranks(&replica, &replica.regions.lock(REGION), &kin);

@@ -1,25 +1,59 @@
-//! Commands that are large, and those that come for a region while large work holds it.
+//! Commands that are large, and those that come for keys that long work holds.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::scripts::{script, transaction};
 use super::{Coordinator, Finished, Started, Task};
 use crate::base::id::Region;
 use crate::commands::CommandError;
 use crate::commands::core::spec::{Flags, Group};
 use crate::env::blocking;
-use crate::replica::Prepared;
+use crate::model::KeySet;
+use crate::replica::{Length, Prepared, ROW_BYTES};
+use crate::ring::Token;
 
 /// Merely walking over so many arguments, or items of a reply, takes a thread long enough for others to notice.
 pub const MANY_ARGUMENTS: usize = 4_096;
 
 impl Coordinator {
-    /// Waits without a thread while long work holds a region. A slow script has its own answer for those who wait.
-    pub async fn await_region(&self, region: Region) {
+    /// Waits without a thread while long work holds some of these keys. A slow script has its own answer for those who wait.
+    pub async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
         let long_work = self.replica.long_work();
-        while long_work.holds(region) && self.scripts.running.holding(region).is_none() {
-            long_work.wait(region).await;
+        if !long_work.holds(region, KeySet::all) {
+            return;
+        }
+        let keys = keys();
+        while long_work.wait(region, &keys).await && self.scripts.running.holding(region).is_none()
+        {
+        }
+    }
+
+    /// The keys that a command names; all if it names none.
+    pub(super) fn key_set(&self, task: &Task) -> KeySet {
+        let keys: KeySet = self.keys_of(task).map(|key| Token::of(key)).collect();
+        if keys == KeySet::default() {
+            KeySet::all()
+        } else {
+            keys
+        }
+    }
+
+    /// What is known of a command's length beforehand. A script holds its region, since others are told BUSY by that.
+    #[inline]
+    pub(super) fn length_of(&self, task: &Task) -> Length {
+        let bytes: usize = task.args.iter().map(Bytes::len).sum();
+        if script::is(task.spec) || transaction::has_scripts(task) {
+            Length::Any
+        } else if self
+            .replica
+            .long_work()
+            .is_long(task.args.len() + bytes / ROW_BYTES)
+        {
+            Length::Long
+        } else {
+            Length::Unknown
         }
     }
 

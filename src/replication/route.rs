@@ -123,10 +123,14 @@ impl Coordinator {
                 }
             }));
         }
-        if self.replica.long_work().holds(region) {
+        if self
+            .replica
+            .long_work()
+            .holds(region, || self.key_set(&task))
+        {
             let this = self.clone();
             return Started::Later(Box::pin(async move {
-                this.await_region(region).await;
+                this.await_keys(region, || this.key_set(&task)).await;
                 this.run_streamed(task).await
             }));
         }

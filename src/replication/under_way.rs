@@ -1,7 +1,7 @@
 //! Slow is not dead: where large work is under way, in this node or another, time limits wait for it.
 //!
 //! A node tells all others, four times in a `peer-timeout-ms`, in which regions it is transferring or storing something
-//! large. A wait for such a region ends no earlier than one timeout after the last of these signs. A node that is dead,
+//! large. A wait in such a partition ends no earlier than one timeout after the last of these signs. A node that is dead,
 //! stopped or cut off gives none, so failures are noticed as soon as ever. Signs are not passed on.
 //!
 //! Nothing is looked up before a time limit has passed, so small commands pay nothing for this.
@@ -72,13 +72,12 @@ impl Progress {
         regions.for_each(|region| _ = signs_now(&mut all, region));
     }
 
-    /// The last sign of progress in a region, or in any.
+    /// The last sign of progress in a region's partition, or in any. All databases of a partition wait for its term.
     pub fn last(&self, region: Option<Region>) -> Option<Instant> {
         let all = self.regions.lock();
-        match region {
-            Some(region) => all.get(&region).map(Signs::last),
-            None => all.values().map(Signs::last).max(),
-        }
+        let counts = |at: &Region| region.is_none_or(|it| it.partition == at.partition);
+        let signs = all.iter().filter(|(at, _)| counts(at));
+        signs.map(|(_, signs)| signs.last()).max()
     }
 
     /// A later deadline for one that has passed, if there was progress since a timeout before now.

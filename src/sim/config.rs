@@ -288,6 +288,7 @@ impl SimConfig {
                 blob: scale * (24 + rng.below(60) as usize),
                 message: scale * (150 + rng.below(600) as usize),
                 part: scale * (16 + rng.below(100) as usize),
+                long_rows: 2 + rng.below(40) as usize,
             };
         }
         self

@@ -526,9 +526,7 @@ impl Net {
                 0.05
             }
             Request::Execute { .. }
-            | Request::Lent {
-                is_delta: false, ..
-            }
+            | Request::Lent { keys: None, .. }
             | Request::Clear { .. }
             | Request::Await(_)
             | Request::Leave(_) => 0.0,

@@ -330,7 +330,9 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
         _ if last.is_empty() => Ok(()),
         _ => Err(format!("{last:?} has expired and is there: {cell:?}")),
     }?;
-    if world.config.is_calm() {
+    // A node of the first release knows no signs of progress: it gives up on large writes, and deposes them.
+    let is_patient = world.config.earlier == 0 || !world.config.has_large_values();
+    if world.config.is_calm() && is_patient {
         check_calm(ops, &cell)
     } else {
         Ok(())

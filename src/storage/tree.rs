@@ -50,6 +50,14 @@ impl HashTree {
         levels.root ^= hash;
     }
 
+    /// Toggles all rows of another tree.
+    pub fn toggle_all(&mut self, other: &HashTree) {
+        let leaves = other.0.iter().flat_map(|it| it.leaves.as_flattened());
+        for (leaf, hash) in leaves.enumerate() {
+            self.toggle(leaf, *hash);
+        }
+    }
+
     /// Prefetches the hashes that [`toggle`](Self::toggle) changes.
     pub fn touch(&self, leaf: usize) -> u128 {
         let branch = leaf / LEAVES_PER_BRANCH % BRANCHES;

@@ -28,6 +28,7 @@ async fn slow_cluster(seed: u64) -> (Arc<World>, String, String) {
         blob: 1_000,
         message: 1_000,
         part: 16,
+        long_rows: 100,
     };
     let config = SimConfig {
         text_sizes,

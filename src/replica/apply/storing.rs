@@ -48,7 +48,7 @@ impl Replica {
             return Ok(());
         }
         let bytes: usize = cell.texts().map(|text| text.weight()).sum();
-        state.effort.spend(bytes / ROW_BYTES, &self.long_work);
+        state.effort.spend(bytes / ROW_BYTES, &self.long_work)?;
         state.has_pages = true;
         self.pages.store_cell(pages, (row, stored), cell)
     }
@@ -68,8 +68,10 @@ impl Replica {
         } else {
             let changes: Vec<Change> = changes.collect();
             let bytes: usize = changes.iter().map(Change::weight).sum();
-            if hint.is_none() && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
-                state.effort.spend(usize::MAX, &self.long_work);
+            // A reservation may stage a record too, and each would lack the other's dots.
+            let may_stage = hint.is_none() && state.reserved().is_none();
+            if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
+                state.effort.spend(usize::MAX, &self.long_work)?;
                 self.commit_large(state, region, changes, gained)?
             } else {
                 self.hints.submit(changes, &note(region, gained), hint)?

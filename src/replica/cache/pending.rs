@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::causality::Cell;
+use crate::model::KeySet;
 use crate::storage::Ticket;
 
 /// Rows that were submitted and, when last looked, not committed.
@@ -41,6 +42,25 @@ impl PendingRows {
             }
         }
         self.submitted.push_back((ticket, row, cell));
+    }
+
+    /// Takes out the rows of some keys.
+    pub fn split_off(&mut self, keys: &KeySet) -> PendingRows {
+        let all = std::mem::take(self).submitted.into_iter();
+        let (submitted, others) = all.partition(|(_, row, _)| keys.has_row(row));
+        self.submitted = others;
+        PendingRows {
+            submitted,
+            ..PendingRows::default()
+        }
+    }
+
+    /// Takes back what was split off.
+    pub fn rejoin(&mut self, part: &mut PendingRows) {
+        self.submitted = std::mem::take(self).submitted;
+        self.submitted.append(&mut part.submitted);
+        let all = self.submitted.make_contiguous();
+        all.sort_by_key(|(ticket, ..)| *ticket);
     }
 
     /// Rows of `[from, to)` that were submitted until `latest`, in order.

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use crate::base::kind::{Kind, Tag};
-use crate::model::RowKey;
 use crate::model::row::after;
+use crate::model::{KeySet, RowKey};
 
 /// Most orders of a region of which ends are remembered.
 const KEPT: usize = 64;
@@ -120,8 +120,24 @@ impl QueueEndCache {
         }
     }
 
-    fn remember(&mut self, kin: &[u8]) {
-        if self.known.len() >= KEPT
+    /// Takes out the ends of some keys.
+    pub fn split_off(&mut self, keys: &KeySet) -> QueueEndCache {
+        let all = std::mem::take(&mut self.known).into_iter();
+        let (known, others) = all.partition(|(kin, _)| keys.has_row(kin));
+        self.known = others;
+        QueueEndCache { known, ..*self }
+    }
+
+    /// Takes back what was split off.
+    pub fn rejoin(&mut self, part: &mut QueueEndCache) {
+        self.known.append(&mut part.known);
+        self.clock = self.clock.max(part.clock);
+        self.keep(KEPT);
+    }
+
+    /// Forgets all but the `count` orders that were used last.
+    fn keep(&mut self, count: usize) {
+        while self.known.len() > count
             && let Some(oldest) = self
                 .known
                 .iter()
@@ -130,6 +146,10 @@ impl QueueEndCache {
         {
             self.known.remove(&oldest);
         }
+    }
+
+    fn remember(&mut self, kin: &[u8]) {
+        self.keep(KEPT - 1);
         self.clock += 1;
         let Some((kin, end)) = RowKey::kin_of(&Bytes::copy_from_slice(kin)) else {
             return;

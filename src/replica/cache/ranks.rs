@@ -6,7 +6,7 @@
 //! released. Losing the counts costs only a walk, so complicated changes just drop them.
 //!
 //! An answer reads at most 64 rows and adds at most 512 counts, plus one per 18,000 rows. A write (LSET,
-//! ZREMRANGEBYRANK) keeps the lock for all of the first count. Storing the counts would cost every write another row.
+//! ZREMRANGEBYRANK) holds its key for all of the first count. Storing the counts would cost every write another row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -14,7 +14,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::rank::{find, walk};
-use crate::model::{Fault, RowKey, RowSource};
+use crate::model::{Fault, KeySet, RowKey, RowSource};
 
 /// Rows of a chunk at most; one with more is cut in pieces of half as many. For each place that is asked for half a chunk
 /// is read on average, and each chunk costs about 100 bytes.
@@ -92,7 +92,7 @@ impl Ranks {
     ) -> Result<&Chunks, Fault> {
         self.asked += 1;
         if !self.known.contains_key(&first) {
-            self.make_room();
+            self.keep(KEPT - 1);
             // Copy the key: a slice could keep a large buffer alive.
             let first = Bytes::copy_from_slice(&first);
             self.known.insert(
@@ -114,14 +114,27 @@ impl Ranks {
         }
     }
 
-    fn make_room(&mut self) {
-        let oldest = self
-            .known
-            .iter()
-            .min_by_key(|(_, chunks)| chunks.asked)
-            .map(|(first, _)| first.clone());
-        if let Some(oldest) = oldest.filter(|_| self.known.len() >= KEPT) {
-            self.known.remove(&oldest);
+    /// Takes out the counts of some keys.
+    pub fn split_off(&mut self, keys: &KeySet) -> Ranks {
+        let all = std::mem::take(&mut self.known).into_iter();
+        let (known, others) = all.partition(|(first, _)| keys.has_row(first));
+        self.known = others;
+        Ranks { known, ..*self }
+    }
+
+    /// Takes back what was split off.
+    pub fn rejoin(&mut self, part: &mut Ranks) {
+        self.known.append(&mut part.known);
+        self.asked = self.asked.max(part.asked);
+        self.keep(KEPT);
+    }
+
+    /// Forgets all but the `count` collections that were asked last.
+    fn keep(&mut self, count: usize) {
+        while self.known.len() > count
+            && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
+        {
+            self.known.remove(&oldest.clone());
         }
     }
 

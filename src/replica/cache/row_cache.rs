@@ -412,12 +412,13 @@ pub struct RegionRows<'a> {
 }
 
 impl RegionRows<'_> {
-    fn spend(&self, rows: usize) {
-        self.state.effort.spend(rows, self.long_work);
+    #[inline]
+    fn spend(&self, rows: usize) -> Result<(), Fault> {
+        self.state.effort.spend(rows, self.long_work)
     }
 
     fn spent_on(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
-        page.inspect(|(rows, _)| self.spend(rows.len()))
+        page.and_then(|page| self.spend(page.0.len()).map(|()| page))
     }
 }
 
@@ -429,7 +430,8 @@ impl ReadText for RegionRows<'_> {
 
 impl RowSource for RegionRows<'_> {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.spend(1);
+        self.spend(1)?;
+        self.state.check_fence(row)?;
         let cell = without_hidden(self.cache.load(self.store, row)?, self.state.clear.as_ref());
         if cell.is_blank() {
             return Ok(cell);
@@ -503,7 +505,7 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.spend(1 + range.len() / ROW_BYTES);
+        self.spend(1 + range.len() / ROW_BYTES)?;
         self.pages.read(paged, range)
     }
 

@@ -27,6 +27,7 @@ fn open_with(store: &Arc<MemoryStore>, actor: u64, paged: usize) -> Replica {
         blob: BLOB.max(paged),
         message: 10_000,
         part: 20_000,
+        ..TextSizes::default()
     };
     let options = Options {
         text_sizes,

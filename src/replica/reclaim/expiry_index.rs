@@ -20,6 +20,8 @@ pub struct ExpiryIndex {
     /// How many keys of a token end at a time: two keys may share both.
     keys: BTreeMap<(u64, Token), u32>,
     sum: ExpirySum,
+    /// Of a reservation: its moves, which only the region's index carries out.
+    moves: Option<Vec<(Token, Option<u64>, Option<u64>)>>,
 }
 
 /// The number of expiring keys and the sum of their deadlines, for the mean TTL.
@@ -32,11 +34,29 @@ pub struct ExpirySum {
 }
 
 impl ExpiryIndex {
+    /// An index that only collects moves, for [`ExpiryIndex::rejoin`].
+    pub fn of_moves() -> ExpiryIndex {
+        ExpiryIndex {
+            moves: Some(Vec::new()),
+            ..ExpiryIndex::default()
+        }
+    }
+
+    /// Carries out the moves that `part` has collected.
+    pub fn rejoin(&mut self, part: &ExpiryIndex) {
+        for &(token, before, after) in part.moves.iter().flatten() {
+            self.moved(token, before, after);
+        }
+    }
+
     /// Moves the deadline of a row of `token` from `before` to `after`, in milliseconds since the
     /// epoch.
     pub fn moved(&mut self, token: Token, before: Option<u64>, after: Option<u64>) {
         if before == after {
             return;
+        }
+        if let Some(moves) = &mut self.moves {
+            return moves.push((token, before, after));
         }
         if let Some(end) = after {
             *self.keys.entry((end, token)).or_default() += 1;

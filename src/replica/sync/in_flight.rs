@@ -72,6 +72,22 @@ impl SyncsInFlight {
         self.0.iter().find(|pull| Arc::ptr_eq(&pull.peer, peer))
     }
 
+    /// These pulls, of which nothing is noted yet. None begins or ends until [`SyncsInFlight::rejoin`].
+    pub fn split_off(&self) -> SyncsInFlight {
+        let blank = |pull: &Pull| Pull::new(pull.peer.clone(), Clock::new());
+        SyncsInFlight(self.0.iter().map(blank).collect())
+    }
+
+    /// Adds what was noted in `part`.
+    pub fn rejoin(&mut self, part: &mut SyncsInFlight) {
+        for (pull, part) in self.0.iter_mut().zip(&mut part.0) {
+            pull.gone.join(&part.gone);
+            let both = pull.doubtful.take().zip(part.doubtful.take());
+            pull.doubtful = both.map(|(own, more)| &own | &more);
+            pull.doubtful.take_if(|rows| rows.len() > MOST);
+        }
+    }
+
     /// Records versions that were removed here, or superseded before they arrived.
     pub fn note_gone(&mut self, dots: &Clock) {
         self.0.iter_mut().for_each(|pull| pull.gone.join(dots));

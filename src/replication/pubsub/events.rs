@@ -38,6 +38,8 @@ pub(in crate::replication) struct Noted {
     pub news: Vec<News>,
     /// How many expired keys the write replaced before the reaper could delete and count them.
     pub expired: usize,
+    /// What it added to the digests of watched keys that it wrote without a change.
+    pub offsets: Vec<(Bytes, u128)>,
 }
 
 impl Coordinator {

@@ -85,17 +85,28 @@ impl Coordinator {
     }
 
     /// Notes of which watched keys a command has written rows, since the draft was saved, and changed nothing.
-    pub(in crate::replication) fn note_nothing(&self, call: &Call, draft: &Draft) {
+    /// The offsets go into `noted` too, so that they can be taken back.
+    pub(in crate::replication) fn note_nothing(
+        &self,
+        call: &Call,
+        draft: &Draft,
+        noted: &mut Vec<(Bytes, u128)>,
+    ) {
         let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
         for became in draft.changed_since().into_iter().filter(is_unchanged) {
             let hash = |row, cell| self.replica.row_hash(row, cell);
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)
             });
-            if let Some(mut digest_offset) = self.watched.digest_offset.lock().get_mut(&became.head)
-            {
-                *digest_offset ^= by;
-            }
+            self.toggle_offset(&became.head, by);
+            noted.push((became.head, by));
+        }
+    }
+
+    /// Adds to the offset of a watched key's digest, or takes that back.
+    pub(in crate::replication) fn toggle_offset(&self, head: &Bytes, by: u128) {
+        if let Some(mut digest_offset) = self.watched.digest_offset.lock().get_mut(head) {
+            *digest_offset ^= by;
         }
     }
 }

@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use tokio::sync::watch;
 
 use crate::base::id::Region;
+use crate::model::KeySet;
 
 /// What a line is for: a row of a region, or with an empty row the region itself.
 type Line = (Region, Bytes);
@@ -19,8 +20,15 @@ type Line = (Region, Bytes);
 /// The last turn of each line that anybody is in.
 #[derive(Default)]
 pub struct Lines {
-    last: Mutex<BTreeMap<Line, watch::Receiver<()>>>,
+    last: Mutex<BTreeMap<Line, Last>>,
     turns: AtomicUsize,
+}
+
+/// The end of a line.
+struct Last {
+    ended: watch::Receiver<()>,
+    /// Of a region's line: the keys that anybody has waited for since it was empty.
+    keys: KeySet,
 }
 
 /// A place in some lines. Those behind it go on when it is dropped.
@@ -37,9 +45,33 @@ impl Lines {
         self.turns.load(Ordering::Relaxed)
     }
 
-    /// Whether anybody is in the line of a row, or with an empty row in that of a region.
-    pub fn is_taken(&self, region: Region, row: &Bytes) -> bool {
-        self.turns() > 0 && self.last.lock().contains_key(&(region, row.clone()))
+    /// Whether anybody is in the line of one of these rows.
+    pub fn is_any_taken<'a>(
+        &self,
+        region: Region,
+        mut rows: impl Iterator<Item = &'a Bytes>,
+    ) -> bool {
+        self.turns() > 0 && rows.any(|row| self.last.lock().contains_key(&(region, row.clone())))
+    }
+
+    /// Whether a request for these keys would overtake one that is in the line of their region.
+    pub fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
+        let overlaps = |last: &Last| last.keys.overlaps(&keys());
+        self.turns() > 0
+            && self
+                .last
+                .lock()
+                .get(&(region, Bytes::new()))
+                .is_some_and(overlaps)
+    }
+
+    /// Joins the line of a region, for some of its keys.
+    pub fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> Turn {
+        let turn = self.enter(region, [Bytes::new()].into_iter());
+        if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
+            last.keys.join(keys);
+        }
+        turn
     }
 
     /// Joins several lines at one moment, so that no two turns wait for each other.
@@ -49,7 +81,14 @@ impl Lines {
         lines.dedup();
         let (own, ended) = watch::channel(());
         let mut last = self.last.lock();
-        let enter = |line: &Line| last.insert(line.clone(), ended.clone());
+        let enter = |line: &Line| match last.get_mut(line) {
+            Some(last) => Some(std::mem::replace(&mut last.ended, ended.clone())),
+            None => {
+                let (ended, keys) = (ended.clone(), KeySet::default());
+                last.insert(line.clone(), Last { ended, keys });
+                None
+            }
+        };
         let ahead = lines.iter().filter_map(enter).collect();
         self.turns.fetch_add(1, Ordering::Relaxed);
         Turn {
@@ -76,7 +115,10 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let (own, mut last) = (self.own.subscribe(), self.all.last.lock());
         for line in &self.lines {
-            if last.get(line).is_some_and(|last| last.same_channel(&own)) {
+            if last
+                .get(line)
+                .is_some_and(|last| last.ended.same_channel(&own))
+            {
                 last.remove(line);
             }
         }
@@ -105,7 +147,7 @@ mod tests {
         drop(b);
         assert!(!is_due(&mut both));
         drop(a);
-        assert!(is_due(&mut both) && lines.is_taken(region, &"a".into()));
+        assert!(is_due(&mut both) && lines.is_any_taken(region, [&"a".into()].into_iter()));
         drop(both);
         assert!(lines.last.lock().is_empty() && lines.turns() == 0);
     }

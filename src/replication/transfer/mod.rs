@@ -34,7 +34,7 @@ use crate::cluster::{FEATURES, TRANSFERS};
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::text::load_open;
-use crate::model::{Delta, Fault};
+use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{Request, Response};
 
 /// For how many timeouts a loan is kept that nobody reads, and for how long while its region is busy.
@@ -195,12 +195,8 @@ impl Transfers {
         else {
             return (ready(Err(CallError::NotSent)).boxed(), None);
         };
-        let is_delta = request.delta().is_some();
-        let lent = Request::Lent {
-            loan,
-            region,
-            is_delta,
-        };
+        let keys = request.keys().map(KeySet::bounded);
+        let lent = Request::Lent { loan, region, keys };
         (self.core.env.call(peer, &lent), Some(loan))
     }
 

@@ -2,13 +2,55 @@
 
 use bytes::Bytes;
 
-use crate::commands::{Answer, Call, events};
-use crate::model::Draft;
+use crate::base::id::Region;
+use crate::commands::{Answer, Call, CommandError, events};
+use crate::model::{Delta, Draft, Fault};
+use crate::replica::{Commit, Reach};
 use crate::replication::pubsub::events::Noted;
+use crate::replication::route::TOO_LATE;
 use crate::replication::scripts::{script, transaction};
-use crate::replication::{Coordinator, WriteCommand};
+use crate::replication::trace::{self, Step};
+use crate::replication::{Coordinator, Task, WriteCommand};
+use crate::resp::Reply;
 
 impl Coordinator {
+    /// Has the replica run a command over a draft of its keys, unless its time has passed when it gets them.
+    #[inline]
+    pub(super) fn update<S>(
+        &self,
+        region: Region,
+        task: &Task,
+        mut change: impl FnMut(&Call, &mut Draft) -> Answer,
+        replicate: Option<impl FnOnce(Delta, bool) -> S>,
+    ) -> Result<(Reply, Option<Commit<S>>), CommandError> {
+        let call = Call {
+            spec: task.spec,
+            args: &task.args,
+        };
+        let reach = Reach {
+            keys: &|| self.key_set(task),
+            length: self.length_of(task),
+        };
+        let admit = || {
+            trace::note(Step::Locked);
+            self.check_time(task)
+        };
+        let change = |draft: &mut Draft| change(&call, draft);
+        self.replica
+            .update_keys((region, reach), self.env.now_ms(), admit, change, replicate)
+    }
+
+    /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
+    /// checked the key since.
+    fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+        match task.until_ms {
+            Some(until_ms) if until_ms < self.env.uptime_ms() => {
+                Err(Fault::Busy(TOO_LATE.into()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Runs a command over a draft; notes what a script publishes and, if they are enabled, the
     /// keyspace events.
     pub(super) fn change(
@@ -18,6 +60,12 @@ impl Coordinator {
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Answer {
+        // The command may have been started over.
+        noted.events.clear();
+        noted.news.clear();
+        while let Some((head, by)) = noted.offsets.pop() {
+            self.toggle_offset(&head, by);
+        }
         let answer = if transaction::is(call.spec) {
             let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
             transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
@@ -36,7 +84,12 @@ impl Coordinator {
         call: &Call,
         command: WriteCommand,
         draft: &mut Draft,
-        Noted { events, news, .. }: &mut Noted,
+        Noted {
+            events,
+            news,
+            offsets,
+            ..
+        }: &mut Noted,
     ) -> Answer {
         let told = self.notified.classes().any();
         let mut note = |call: &Call, draft: &Draft| {
@@ -44,7 +97,7 @@ impl Coordinator {
                 events.extend(events::of(call, draft));
             }
             if self.may_note_nothing(call, draft) {
-                self.note_nothing(call, draft);
+                self.note_nothing(call, draft, offsets);
             }
         };
         if script::is(call.spec) {

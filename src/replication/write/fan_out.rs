@@ -308,6 +308,11 @@ impl FanOut {
         self.pending.iter().map(|replica_slot| replica_slot.node)
     }
 
+    /// Whether its replicas may have to fetch something before they can apply it.
+    pub(super) fn may_be_slow(&self) -> bool {
+        self.is_large || self.delta.large_texts().next().is_some()
+    }
+
     /// The time since the fan-out began.
     pub(super) fn took(&self) -> Duration {
         self.began.elapsed()

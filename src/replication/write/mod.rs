@@ -34,7 +34,7 @@ use super::load::Entered;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
 use super::read::Asking;
-use super::route::{Onwards, TOO_LATE};
+use super::route::Onwards;
 use super::scripts::script;
 use super::scripts::transaction;
 use super::trace::{self, Step};
@@ -47,7 +47,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::commands::{Call, CommandError};
 use crate::metrics::{self, Acknowledged};
-use crate::model::{Delta, Draft, Fault};
+use crate::model::{Delta, Draft};
 use crate::peer::Request;
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
@@ -205,10 +205,6 @@ impl Coordinator {
 
     /// Writes as the sole owner, without a term or a fan-out.
     fn write_alone(&self, region: Region, task: &Task, command: WriteCommand) -> Started {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
         let nobody = None::<fn(Delta, bool)>;
         let reported = |finished| {
             if task.quorum.report {
@@ -218,15 +214,8 @@ impl Coordinator {
             }
         };
         let mut noted = Noted::default();
-        let change = |draft: &mut Draft| {
-            trace::note(Step::Locked);
-            self.check_time(task)?;
-            self.change(&call, command, draft, &mut noted)
-        };
-        match self
-            .replica
-            .update(region, self.env.now_ms(), change, nobody)
-        {
+        let change = |call: &Call, draft: &mut Draft| self.change(call, command, draft, &mut noted);
+        match self.update(region, task, change, nobody) {
             Ok((reply, None)) => {
                 self.tell_of(region.db, noted);
                 Started::Done(reported(reply.into()))
@@ -242,10 +231,7 @@ impl Coordinator {
                 });
                 Started::Committed(finished, commit.ticket)
             }
-            Err(error) => {
-                let error: CommandError = error;
-                Started::Done(error.into_reply().into())
-            }
+            Err(error) => Started::Done(error.into_reply().into()),
         }
     }
 
@@ -278,7 +264,8 @@ impl Coordinator {
             // The sender tries again until it gets an answer, or gives up.
             Err(why) => return Finished::not_done(why),
         }
-        self.await_region(writing.region).await;
+        self.await_keys(writing.region, || self.key_set(&writing.task))
+            .await;
         let replica_slots = self.view.load().replica_slots(writing.region);
         let mut is_vetted = true;
         let check = |draft: &mut Draft| {
@@ -503,12 +490,8 @@ impl Coordinator {
         writing: &Writing,
         replica_slots: &ReplicaSlots,
         term: Term,
-        check: impl FnOnce(&mut Draft) -> Result<(), CommandError>,
+        mut check: impl FnMut(&mut Draft) -> Result<(), CommandError>,
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
-        let call = Call {
-            spec: writing.task.spec,
-            args: &writing.task.args,
-        };
         let under = Under {
             term: Some(term),
             stand_ins_look: !writing.need.strict,
@@ -524,11 +507,9 @@ impl Coordinator {
             self.idempotent_writes.note(delta.answered.as_deref());
             self.replicate_to_slots(replica_slots, delta, under, conditional)
         };
-        let change = |draft: &mut Draft| {
-            trace::note(Step::Locked);
-            self.check_time(&writing.task)?;
+        let change = |call: &Call, draft: &mut Draft| {
             check(draft)?;
-            let answer = self.change(&call, writing.command, draft, &mut noted);
+            let answer = self.change(call, writing.command, draft, &mut noted);
             trace::note(Step::Evaluated);
             said.set(
                 answer
@@ -539,21 +520,9 @@ impl Coordinator {
             answer
         };
         let (reply, commit) =
-            self.replica
-                .update(writing.region, self.env.now_ms(), change, Some(replicate))?;
+            self.update(writing.region, &writing.task, change, Some(replicate))?;
         self.tell_of(writing.region.db, noted);
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
-    }
-
-    /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
-    /// checked the key since.
-    fn check_time(&self, task: &Task) -> Result<(), CommandError> {
-        match task.until_ms {
-            Some(until_ms) if until_ms < self.env.uptime_ms() => {
-                Err(Fault::Busy(TOO_LATE.into()).into())
-            }
-            _ => Ok(()),
-        }
     }
 
     /// What was evaluated, as an attempt.
@@ -655,6 +624,10 @@ impl Coordinator {
         let Need {
             replicas, strict, ..
         } = writing.need;
+        let _slow = attempt
+            .fan_out
+            .may_be_slow()
+            .then(|| self.terms.slow_write(writing.region.partition));
         for tried in 0.. {
             match attempt
                 .fan_out
@@ -674,24 +647,9 @@ impl Coordinator {
                         format!("{have} of {replicas} replicas{zones} acknowledged it in time");
                     return self.give_up(writing, attempt, why);
                 }
-                // Progress lets the replicas take longer, but never lets a command be evaluated again after its time.
-                FanOutResult::Doubted if Instant::now() > writing.deadline => {
-                    let why = "another node coordinates this key as well".into();
-                    return self.give_up(writing, attempt, why);
-                }
                 FanOutResult::Doubted => {
-                    trace::note(Step::ResolvesConflict);
-                    let again = self.resolve_conflict(&writing, &mut attempt, tried);
-                    match timeout_at(writing.deadline, again).await {
-                        Ok(Ok(())) => {}
-                        Ok(Err(why)) => return self.give_up(writing, attempt, why),
-                        Err(_) => {
-                            return self.give_up(
-                                writing,
-                                attempt,
-                                "another node coordinates this key as well".into(),
-                            );
-                        }
+                    if let Err(why) = self.resolve_in_time(&writing, &mut attempt, tried).await {
+                        return self.give_up(writing, attempt, why);
                     }
                 }
             }

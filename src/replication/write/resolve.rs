@@ -19,6 +19,8 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use super::fan_out::{FanOut, Under};
 use super::strict::{Gone, Told, remembered};
 use super::{Attempt, Writing};
@@ -35,7 +37,13 @@ use crate::replication::Coordinator;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::script;
 use crate::replication::scripts::transaction;
+use crate::replication::trace::{self, Step};
 use crate::resp::Reply;
+
+/// How often a conflict is resolved at most once a write's deadline has passed. Each try is itself a sign of progress.
+const LATE_TRIES: u32 = 3;
+/// Why a conflict was not resolved in time.
+const RIVAL: &str = "another node coordinates this key as well";
 
 /// What to do with an attempt.
 enum Judgement {
@@ -50,9 +58,28 @@ enum Judgement {
 }
 
 impl Coordinator {
+    /// Resolves a conflict before the write's deadline. Large work gets a few more tries, for as long as it makes progress.
+    pub(super) async fn resolve_in_time(
+        self: &Arc<Self>,
+        writing: &Writing,
+        attempt: &mut Attempt,
+        tried: u32,
+    ) -> Result<(), String> {
+        let region = Some(writing.region);
+        let has_time = Instant::now() <= writing.deadline
+            || tried < LATE_TRIES && self.progress.later(region).is_some();
+        if !has_time {
+            return Err(RIVAL.into());
+        }
+        trace::note(Step::ResolvesConflict);
+        let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
+        let resolved = self.progress.patiently(region, writing.deadline, resolving);
+        resolved.await.unwrap_or_else(|_| Err(RIVAL.into()))
+    }
+
     /// Turns an attempt that met a later term or a conflict into a fresh one. `tried` says how
     /// often that was done.
-    pub(super) async fn resolve_conflict(
+    async fn resolve_conflict(
         self: &Arc<Self>,
         writing: &Writing,
         attempt: &mut Attempt,
@@ -96,6 +123,9 @@ impl Coordinator {
             Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
             Judgement::Replies(reply) => {
                 self.replicated_again(&replica_slots, attempt, under, Some(reply))
+            }
+            Judgement::Again if Instant::now() > writing.deadline && !writing.abandoned => {
+                return Err(RIVAL.into());
             }
             Judgement::Again => self.evaluate_again(writing, &replica_slots, attempt, term)?,
             Judgement::Unknown => return Err("it was replaced before it was acknowledged".into()),

@@ -19,12 +19,14 @@
 //! Only grants of current owners count: a former owner may have dropped the partition, and waiting for it would never
 //! end.
 
+mod handover;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -81,6 +83,8 @@ struct PartitionTerm {
     unheard: Nodes,
     /// When the latest of them came up.
     came_up: Option<Instant>,
+    /// Writes of this node that its replicas may still be fetching.
+    slow_writes: usize,
 }
 
 /// Terms that are claimed, by the peer that is asked.
@@ -495,25 +499,6 @@ impl HeldTerms {
             || latest
                 .iter()
                 .any(|(at, term)| self.core.replica.terms().latest(*at) != *term)
-    }
-
-    /// Waits for one answer of each live node that is handing one of these partitions over. Its
-    /// last writes are ahead of that answer, so the claim that follows deposes none of them. That
-    /// only spares clients an UNKNOWN: nothing else depends on it.
-    async fn await_former_coordinators(&self, partitions: &[Partition]) {
-        let view = self.core.view.load_full();
-        let former: BTreeSet<NodeId> = partitions
-            .iter()
-            .filter(|at| view.is_changing(**at))
-            .map(|at| self.core.replica.terms().latest(*at).node)
-            .filter(|node| *node != view.me && view.is_live(*node))
-            .collect();
-        let nothing = Request::Claim(Vec::new());
-        let deadline = Instant::now() + self.core.timeout / GRACE;
-        let asked = former
-            .into_iter()
-            .map(|node| timeout_at(deadline, self.core.env.call(node, &nothing)));
-        join_all(asked).await;
     }
 
     /// The term that is held, or else the next one.

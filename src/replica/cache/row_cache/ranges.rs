@@ -24,6 +24,7 @@ impl RegionRows<'_> {
         to: &Bytes,
         limit: usize,
     ) -> Result<RowPage, Fault> {
+        self.state.check_fence(from)?;
         let head = RowKey::head_of(from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
         let head = self.cache.load(self.store, &head)?;
         let rows = match self.near_end(side, from, to, limit)? {
@@ -191,6 +192,7 @@ impl RegionRows<'_> {
         to: &Bytes,
         back: bool,
     ) -> Result<CellScroll, Fault> {
+        self.state.check_fence(from)?;
         let head = RowKey::head_of(from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
         let head = self.cache.load(self.store, &head)?;
         let stored = if back {

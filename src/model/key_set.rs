@@ -1,0 +1,155 @@
+//! Which keys of a region some work touches.
+
+use bytes::BufMut;
+use smallvec::{SmallVec, smallvec};
+
+use super::row::RowKey;
+use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
+use crate::ring::slot::Token;
+
+/// Most ranges of a set that travels or grows. More become one, from the first to the last.
+const MOST: usize = 8_192;
+
+/// Keys, by their tokens. It may have more keys than it was given, never fewer.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct KeySet {
+    /// First and last token of each range. They ascend and do not overlap.
+    ranges: SmallVec<[(u64, u64); 1]>,
+}
+
+impl KeySet {
+    /// Every key.
+    pub fn all() -> KeySet {
+        KeySet {
+            ranges: smallvec![(0, u64::MAX)],
+        }
+    }
+
+    /// The key of a row, or every key if that is no row key.
+    pub fn of_row(row: &[u8]) -> KeySet {
+        RowKey::token_of(row).map_or_else(KeySet::all, |token| [token].into_iter().collect())
+    }
+
+    /// Whether it has the key of a row.
+    pub fn has_row(&self, row: &[u8]) -> bool {
+        RowKey::token_of(row).is_none_or(|token| self.meets((token.raw(), token.raw())))
+    }
+
+    /// Whether some key is in both.
+    pub fn overlaps(&self, other: &KeySet) -> bool {
+        if self.ranges.len() > other.ranges.len() {
+            return other.overlaps(self);
+        }
+        self.ranges.iter().any(|range| other.meets(*range))
+    }
+
+    /// Adds the keys of another set.
+    pub fn join(&mut self, other: &KeySet) {
+        if other.ranges.len() > MOST {
+            return self.join(&other.clone().bounded());
+        }
+        for &(first, last) in &other.ranges {
+            let from = self.ranges.partition_point(|range| range.1 < first);
+            let to = self.ranges.partition_point(|range| range.0 <= last);
+            let met = self.ranges.drain(from..to);
+            let whole = met.fold((first, last), |all, it| (all.0.min(it.0), all.1.max(it.1)));
+            self.ranges.insert(from, whole);
+        }
+        *self = std::mem::take(self).bounded();
+    }
+
+    /// A set of these keys that is small enough to travel.
+    pub fn bounded(self) -> KeySet {
+        match self.ranges[..] {
+            [(first, _), .., (_, last)] if self.ranges.len() > MOST => KeySet {
+                ranges: smallvec![(first, last)],
+            },
+            _ => self,
+        }
+    }
+
+    /// Appends its encoding.
+    pub fn put(&self, out: &mut impl BufMut) {
+        put_varint(out, self.ranges.len() as u64);
+        for (first, last) in &self.ranges {
+            out.put_u64(*first);
+            put_varint(out, last - first);
+        }
+    }
+
+    /// Reads what [`KeySet::put`] wrote.
+    pub fn read(reader: &mut Reader) -> Decoded<KeySet> {
+        let mut ranges = SmallVec::<[(u64, u64); 1]>::new();
+        for _ in 0..reader.varint()? {
+            let first = reader.u64()?;
+            let last = first.checked_add(reader.varint()?);
+            let ascends = ranges.last().is_none_or(|before| before.1 < first);
+            let last = last.filter(|_| ascends);
+            ranges.push((first, last.ok_or(DecodeError::Invalid("key set"))?));
+        }
+        Ok(KeySet { ranges })
+    }
+
+    fn meets(&self, (first, last): (u64, u64)) -> bool {
+        let at = self.ranges.partition_point(|range| range.1 < first);
+        self.ranges.get(at).is_some_and(|range| range.0 <= last)
+    }
+}
+
+impl FromIterator<Token> for KeySet {
+    fn from_iter<I: IntoIterator<Item = Token>>(tokens: I) -> KeySet {
+        let mut ranges = SmallVec::<[(u64, u64); 1]>::new();
+        for range in tokens.into_iter().map(|token| (token.raw(), token.raw())) {
+            // The rows of a key follow each other, and may be a million.
+            if ranges.last() != Some(&range) {
+                ranges.push(range);
+            }
+        }
+        ranges.sort_unstable();
+        ranges.dedup();
+        KeySet { ranges }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn set(tokens: impl IntoIterator<Item = u64>) -> KeySet {
+        tokens.into_iter().filter_map(Token::from_raw).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn sets_overlap_if_they_share_a_token(lists: [Vec<u8>; 3]) {
+            let [a, b, c] = lists.each_ref().map(|list| set(list.iter().take(12).map(|it| (*it).into())));
+            let mut both = a.clone();
+            both.join(&b);
+            let has = |at: usize, token: &u8| lists[at].iter().take(12).any(|it| it == token);
+            let shared = lists[2].iter().take(12).any(|it| has(0, it) || has(1, it));
+            prop_assert_eq!(both.overlaps(&c), shared);
+            let mut encoded = Vec::new();
+            both.put(&mut encoded);
+            prop_assert_eq!(KeySet::read(&mut Reader::new(encoded.into())), Ok(both));
+        }
+    }
+
+    #[test]
+    fn a_set_that_grows_too_large_keeps_all_its_keys() {
+        let mut grown = set([1]);
+        grown.join(&set((5..).step_by(2).take(MOST)));
+        assert_eq!(grown.ranges[..], [(1, 3 + 2 * MOST as u64)]);
+        grown.join(&KeySet::all());
+        assert_eq!(grown, KeySet::all());
+    }
+
+    #[test]
+    fn ranges_out_of_order_are_refused() {
+        let mut encoded = Vec::new();
+        let ranges = smallvec![(5, 9), (9, 10)];
+        KeySet { ranges }.put(&mut encoded);
+        assert!(KeySet::read(&mut Reader::new(encoded.into())).is_err());
+    }
+}

@@ -1,0 +1,249 @@
+//! Work on other keys at each moment of a reservation. The lock is free then, so one thread can do both.
+
+use std::cell::RefCell;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::base::kind::Kind;
+use crate::base::rng::Rng;
+use crate::causality::Dot;
+use crate::causality::expiry::Deadline;
+use crate::model::{Delta, Draft, Look, RowKey, Span, TextSizes, Ttl, View};
+use crate::replica::Options;
+use crate::replica::tests::{REGION, options};
+use crate::ring::Token;
+use crate::storage::MemoryStore;
+
+const SET: Kind = Kind::Set;
+const LONG_ROWS: usize = 40;
+
+fn open(store: &Arc<MemoryStore>, actor: u64, long_rows: usize) -> Arc<Replica> {
+    let text_sizes = TextSizes {
+        long_rows,
+        ..TextSizes::default()
+    };
+    let options = Options {
+        text_sizes,
+        ..options(actor)
+    };
+    Arc::new(Replica::open(store.clone(), options).unwrap())
+}
+
+fn new(actor: u64, long_rows: usize) -> Arc<Replica> {
+    open(&Arc::new(MemoryStore::new()), actor, long_rows)
+}
+
+fn key_set(key: &str) -> KeySet {
+    [Token::of(key.as_bytes())].into_iter().collect()
+}
+
+/// Runs a command that names `key`. `told` is called when its delta is.
+fn command(
+    replica: &Replica,
+    key: &str,
+    change: impl FnMut(&mut Draft) -> Result<(), Fault>,
+    told: impl FnOnce(),
+) -> Option<Delta> {
+    let reach = Reach {
+        keys: &|| key_set(key),
+        length: Length::Unknown,
+    };
+    let replicate = |delta, _| (told(), delta).1;
+    let done = replica.update_keys((REGION, reach), 0, || Ok(()), change, Some(replicate));
+    done.unwrap().1?.told
+}
+
+fn add(draft: &mut Draft, key: &str, members: impl Iterator<Item = u64>) -> Result<(), Fault> {
+    draft.begin(key.as_bytes(), SET)?;
+    for member in members.map(|member| format!("{member:05}")) {
+        let ttl = Ttl::Set(Deadline::Never);
+        draft.put_element(key.as_bytes(), SET, member.as_bytes(), Bytes::new(), ttl)?;
+    }
+    Ok(())
+}
+
+fn count(view: &mut View, key: &str) -> Result<usize, Fault> {
+    let Some(held) = view.open(key.as_bytes(), SET)? else {
+        return Ok(0);
+    };
+    let members = view.scroll(key.as_bytes(), held, SET.tag(), Span::default())?;
+    Ok(members.count())
+}
+
+fn members(replica: &Replica, key: &str) -> usize {
+    let reach = Reach {
+        keys: &|| key_set(key),
+        length: Length::Unknown,
+    };
+    let read = |view: &mut View| count(view, key);
+    replica.view_keys((REGION, reach), 0, read).unwrap()
+}
+
+fn is_reserved(replica: &Replica, key: &str) -> bool {
+    let holds = |key| replica.long_work().holds(REGION, || key_set(key));
+    holds(key) && !holds("another")
+}
+
+/// What changes a key in one of the ways that a region keeps account of.
+fn change(rng: &mut Rng, key: &str, most: u64) -> impl Fn(&mut Draft) -> Result<(), Fault> + use<> {
+    let (key, kind) = (key.to_owned(), rng.below(8));
+    let (first, deadline) = (rng.below(300), 1 + rng.below(9));
+    let members = first..first + 1 + rng.below(most);
+    move |draft| {
+        if kind == 0 {
+            draft.remove(key.as_bytes())?;
+        }
+        if kind == 1 || kind == 2 {
+            for member in members.clone().map(|member| format!("{member:05}")) {
+                draft.remove_element(key.as_bytes(), SET, member.as_bytes())?;
+            }
+            return Ok(());
+        }
+        add(draft, &key, members.clone())?;
+        if kind == 3 {
+            draft.expire(key.as_bytes(), Deadline::At(deadline))?;
+        }
+        Ok(())
+    }
+}
+
+fn assert_same(one: &Replica, other: &Replica, seed: u64) {
+    let all = |replica: &Replica| {
+        let keys = ["large", "huge", "a", "b"].map(|key| members(replica, key));
+        let known = (replica.digest(REGION), replica.clock(REGION));
+        (keys, known, replica.tally(REGION), replica.ends(REGION))
+    };
+    assert_eq!(all(one), all(other), "seed {seed}");
+}
+
+#[test]
+fn work_beside_reservations_leaves_what_one_change_after_the_other_would() {
+    let mut evaluated_again = 0;
+    for seed in 0..60 {
+        let store = Arc::new(MemoryStore::new());
+        let (replica, plain) = (open(&store, 1, LONG_ROWS), new(2, usize::MAX));
+        let (rng, deltas) = (RefCell::new(Rng::new(seed)), RefCell::new(Vec::new()));
+        let small = || {
+            let mut rng = rng.borrow_mut();
+            for _ in 0..rng.below(3) {
+                let key = if rng.chance(0.5) { "a" } else { "b" };
+                let delta = command(&replica, key, change(&mut rng, key, 2), || ());
+                deltas.borrow_mut().extend(delta);
+            }
+            if rng.chance(0.3) {
+                replica.committer().commit_pending();
+            }
+        };
+        for round in 0..10 {
+            let key = ["large", "huge"][round % 2];
+            // The first one is so large that it is staged.
+            let most = if (seed, round) == (0, 1) { 60_000 } else { 200 };
+            let large = change(&mut rng.borrow_mut(), key, most);
+            let mut runs = 0;
+            let beside = || is_reserved(&replica, key).then(small).is_some();
+            let large = |draft: &mut Draft| {
+                runs += usize::from(beside());
+                large(draft)
+            };
+            let delta = command(&replica, key, large, || _ = beside());
+            deltas.borrow_mut().extend(delta);
+            evaluated_again += runs.saturating_sub(1);
+            small();
+            for delta in deltas.take() {
+                plain.apply(&delta, 0, false).unwrap();
+            }
+            assert_same(&replica, &plain, seed);
+        }
+        let last = replica.last_issued(REGION).unwrap();
+        let has = |counter| plain.has(REGION, Dot::new(last.actor, counter));
+        assert!((1..=last.counter).all(has), "seed {seed} leaves a gap");
+        replica.committer().commit_pending();
+        assert_same(&open(&store, 3, LONG_ROWS), &plain, seed);
+    }
+    assert!(evaluated_again > 50, "{evaluated_again}");
+}
+
+#[test]
+fn a_long_delta_leaves_other_keys_to_others() {
+    let (writer, store) = (new(1, usize::MAX), Arc::new(MemoryStore::new()));
+    let replica = open(&store, 2, LONG_ROWS);
+    let large = command(&writer, "large", |it| add(it, "large", 0..9_000), || ());
+    let small = command(&writer, "a", |it| add(it, "a", 0..1), || ()).unwrap();
+    let weak = Arc::downgrade(&replica);
+    replica.long_work().on_begin(Box::new(move |_| {
+        let replica = weak.upgrade().unwrap();
+        assert!(is_reserved(&replica, "large"));
+        replica.apply(&small, 0, false).unwrap();
+        assert_eq!((members(&replica, "a"), replica.tally(REGION).keys), (1, 1));
+        Box::new(())
+    }));
+    replica.apply(&large.unwrap(), 0, false).unwrap();
+    assert_same(&replica, &writer, 0);
+    assert!(replica.has_learned_since(REGION, replica.last_issued(REGION).unwrap()));
+    replica.committer().commit_pending();
+    assert_same(&open(&store, 3, LONG_ROWS), &writer, 0);
+}
+
+#[test]
+fn readers_of_a_reserved_key_or_of_the_whole_region_see_all_of_the_work() {
+    let replica = new(1, LONG_ROWS);
+    let (seen, all_seen) = channel();
+    let readers: [fn(&Replica) -> usize; 3] = [
+        |replica| members(replica, "large"),
+        |replica| replica.view(REGION, 0, |it| count(it, "large")).unwrap(),
+        // It names one key and reads another.
+        |replica| {
+            let reach = Reach {
+                keys: &|| key_set("a"),
+                length: Length::Any,
+            };
+            let read = |view: &mut View| count(view, "large").unwrap_or(0);
+            replica.view_keys((REGION, reach), 0, read)
+        },
+    ];
+    let start_readers = || {
+        for read in readers {
+            let (replica, seen) = (replica.clone(), seen.clone());
+            std::thread::spawn(move || seen.send(read(&replica)));
+        }
+        assert!(all_seen.recv_timeout(Duration::from_millis(100)).is_err());
+    };
+    command(
+        &replica,
+        "large",
+        |it| add(it, "large", 0..99),
+        start_readers,
+    );
+    assert_eq!(all_seen.iter().take(3).collect::<Vec<_>>(), [99; 3]);
+}
+
+#[test]
+fn long_work_that_needs_a_key_which_it_has_not_named_gets_all_keys() {
+    let replica = new(1, LONG_ROWS);
+    let both = |draft: &mut Draft| {
+        add(draft, "large", 0..99)?;
+        // An error that is ignored must not let half of the command through.
+        add(draft, "a", 0..2).or(Ok(()))
+    };
+    let holds_all = || assert!(replica.long_work().holds_whole(REGION));
+    command(&replica, "large", both, holds_all);
+    assert_eq!(
+        (members(&replica, "large"), members(&replica, "a")),
+        (99, 2)
+    );
+}
+
+#[test]
+fn a_pull_learns_of_rows_that_came_under_a_reservation() {
+    let (peer, replica) = (new(1, usize::MAX), new(2, LONG_ROWS));
+    let large = command(&peer, "large", |it| add(it, "large", 0..99), || ());
+    let snapshot = Arc::new(peer.snapshot(REGION).unwrap().0);
+    let pulling = replica.begin_pull(REGION, &snapshot);
+    replica.apply(&large.unwrap(), 0, false).unwrap();
+    let doubtful = pulling.take_doubtful().unwrap();
+    let elements = doubtful.iter().filter(|row| !RowKey::is_head(row));
+    assert_eq!(elements.count(), 99);
+}

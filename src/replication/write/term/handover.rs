@@ -1,0 +1,81 @@
+//! Letting a former coordinator's writes end before its term does.
+//!
+//! A claim deposes every write that its replicas have not applied yet. Small writes are ahead of any answer that their
+//! coordinator gives. Large ones are fetched, so their coordinator is asked until it has none left. This only spares
+//! clients an UNKNOWN: nothing else depends on it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{GRACE, HeldTerms};
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::cluster::TRANSFERS;
+use crate::peer::{Request, Response};
+
+/// How soon a former coordinator is asked again.
+const PAUSE: Duration = Duration::from_millis(10);
+/// The longest wait: one that does not know of the change may begin write after write.
+const LONGEST: Duration = Duration::from_secs(60);
+
+/// A write that its replicas may still be fetching, until this is dropped.
+pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
+
+impl HeldTerms {
+    /// Notes such a write.
+    pub(in crate::replication) fn slow_write(self: &Arc<Self>, partition: Partition) -> SlowWrite {
+        self.with(partition, |place| place.slow_writes += 1);
+        SlowWrite(self.clone(), partition)
+    }
+
+    /// Those of some partitions in which this node has such writes, with their latest terms.
+    pub fn with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
+        let has_some = |at: &&Partition| self.with(**at, |place| place.slow_writes) > Some(0);
+        let with_term = |at: &Partition| (*at, self.core.replica.terms().latest(*at));
+        partitions.iter().filter(has_some).map(with_term).collect()
+    }
+
+    /// Waits for the writes of each live node that is handing one of these partitions over.
+    pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
+        let view = self.core.view.load_full();
+        let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
+        for partition in partitions.iter().filter(|at| view.is_changing(**at)) {
+            let node = self.core.replica.terms().latest(*partition).node;
+            if node != view.me && view.is_live(node) {
+                former.entry(node).or_default().push(*partition);
+            }
+        }
+        let wait = |(node, partitions)| {
+            let tells = view.can(node, TRANSFERS) && view.can(view.me, TRANSFERS);
+            self.await_writes_of(node, tells.then_some(partitions))
+        };
+        join_all(former.into_iter().map(wait)).await;
+    }
+
+    /// Without `partitions` the node cannot be asked about them, and any answer will do.
+    async fn await_writes_of(&self, node: NodeId, partitions: Option<Vec<Partition>>) {
+        let request = partitions.map_or(Request::Claim(Vec::new()), Request::Writing);
+        let (began, time) = (Instant::now(), self.core.timeout / GRACE);
+        while began.elapsed() < LONGEST
+            && let Ok(Ok(Response::Terms(busy))) =
+                timeout(time, self.core.env.call(node, &request)).await
+            && !busy.is_empty()
+        {
+            let region = |(partition, _)| Region {
+                db: Db::OWN,
+                partition,
+            };
+            self.core.progress.hear(busy.into_iter().map(region));
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+impl Drop for SlowWrite {
+    fn drop(&mut self) {
+        self.0.with(self.1, |place| place.slow_writes -= 1);
+    }
+}
