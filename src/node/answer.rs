@@ -317,6 +317,8 @@ impl Node {
             | Request::Scan { .. }
             | Request::Tally(_)
             | Request::Clear { .. } => None,
+            // The answer to such a request may have been lent before the removal was known here.
+            Request::Read(..) | Request::Enough(_) => None,
             Request::Publish(_) | Request::Listening(_) => None,
             _ => Some(Response::Refused(
                 "you were removed from this cluster".into(),

@@ -156,6 +156,7 @@ impl Replica {
             }
             state.note_arrival(row, change, None);
             if let Some(after) = after {
+                self.note_arrival(row, &before, &after);
                 row_update.push(self.row_update(
                     delta.region,
                     row.clone(),
@@ -214,9 +215,16 @@ impl Replica {
             .note_dropped(&change.superseded, peer.clock);
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         if let Some(after) = after {
+            self.note_arrival(row, &before, &after);
             row_update.push(self.row_update(region, row.clone(), before, Arc::new(after))?);
         }
         self.pass(state, region, row_update, gained, None).map(Some)
+    }
+
+    fn note_arrival(&self, row: &Bytes, before: &Cell, after: &Cell) {
+        if after.dots().any(|dot| !before.holds(dot)) {
+            self.arrivals.note(row);
+        }
     }
 
     /// Puts versions into a row whatever the clock says of them.
@@ -235,6 +243,7 @@ impl Replica {
             gained.push(version.dot);
         }
         gained.retain(|dot| !state.clock.contains(*dot));
+        self.note_arrival(row, &before, &after);
         let row_update = self.row_update(region, row.clone(), before, Arc::new(after))?;
         self.pass(
             &mut state,

@@ -17,6 +17,7 @@
 //! Deliberately absent: peers, quorums, liveness. A replica does what it is told and knows nothing of others.
 
 mod apply;
+mod arrivals;
 mod backup;
 mod cache;
 mod clock_notes;
@@ -55,6 +56,7 @@ use crate::model::{Changed, Delta, Draft, DraftContext, Fault, KeySet, RowKey, R
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Store, StoreError, SyncPolicy, Ticket};
 
+pub use self::arrivals::Arrivals;
 pub use self::backup::{Copied, CopiedRows};
 use self::cache::access_stats::AccessStats;
 use self::cache::row_cache::{RegionRows, RowCache};
@@ -119,6 +121,7 @@ pub struct Replica {
     pins: Pins,
     taps: Taps,
     missed: MissedRows,
+    arrivals: Arrivals,
     overgrown: Overgrown,
     new_siblings: NewSiblings,
 }
@@ -199,6 +202,11 @@ impl Replica {
     /// Whether getting at these keys would take more than a moment. May wait for that moment.
     pub fn is_held(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
         self.knows(region) && self.regions.is_held(region, keys)
+    }
+
+    /// The counts of elements that came from other nodes.
+    pub fn arrivals(&self) -> &Arrivals {
+        &self.arrivals
     }
 
     /// The taps that note changed keys for followers.

@@ -110,6 +110,7 @@ impl Replica {
                 long_work.clone(),
             ),
             long_work,
+            arrivals: super::Arrivals::new(),
             pages: Arc::new(pages),
             row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
             policy: PolicySwitch::new(identity.clone(), committer.clone()),

@@ -252,10 +252,14 @@ impl Coordinator {
         mut cell: impl FnMut(&[u8]) -> Result<Arc<Cell>, Fault>,
     ) -> bool {
         vetted.is_empty()
-            || self
-                .keys_of(task)
-                .filter_map(|key| cell(key).ok())
-                .all(|cell| vetted.unsure_of(&cell).next().is_none())
+            || vetted
+                .asked_too_early(self.replica.arrivals())
+                .next()
+                .is_none()
+                && self
+                    .keys_of(task)
+                    .filter_map(|key| cell(key).ok())
+                    .all(|cell| vetted.unsure_of(&cell).next().is_none())
     }
 
     /// The rows of a command's keys, each once, however often it is named: a delta has no row twice.
@@ -333,15 +337,15 @@ impl Coordinator {
 
     /// A peer counts as heard only while its answers cover all versions that are here.
     fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
+        let vetted = &question.vetted;
+        let mut unsure: Nodes = vetted.asked_too_early(self.replica.arrivals()).collect();
         for row in question.rows {
-            let cell = self.replica.cell(question.region, row)?;
-            let unsure = question.vetted.unsure_of(&cell);
-            let unsure: Nodes = unsure
-                .filter(|peer| question.heard.contains(peer))
-                .collect();
-            question.heard.retain(|peer| !unsure.contains(peer));
-            for peer in unsure {
-                tracing::trace!(%peer, ?row, "a version has arrived since a peer was asked");
+            unsure.extend(vetted.unsure_of(&*self.replica.cell(question.region, row)?));
+        }
+        for peer in unsure {
+            if let Some(at) = question.heard.iter().position(|heard| *heard == peer) {
+                tracing::trace!(%peer, "a version has arrived since a peer was asked");
+                question.heard.remove(at);
                 self.ask_it(question, peer);
             }
         }
@@ -424,7 +428,10 @@ impl Coordinator {
             left: asking.candidates.iter(),
             hedges: Nodes::new(),
             last_own,
-            vetted: Vetted::since(last_own),
+            vetted: Vetted::since(
+                last_own,
+                rows.iter().filter_map(|row| RowKey::token_of(row)),
+            ),
         };
         self.peer_latencies.asked();
         for _ in 0..asking.others {
@@ -443,6 +450,7 @@ impl Coordinator {
     fn ask_it<'a>(&'a self, question: &mut Question<'a>, peer: NodeId) {
         trace::note(Step::Asks(peer));
         question.pending.push((peer, Instant::now()));
+        question.vetted.note_asked(peer, self.replica.arrivals());
         let mut named = Dots::new();
         let asked = self.ask(peer, question.region, question.rows, &mut named);
         question.asked.push(asked);

@@ -16,6 +16,8 @@ use crate::peer::{Request, Response};
 
 /// How long a thread that gives up its tasks waits for another thread to take them over.
 const HANDOVER: Duration = Duration::from_millis(200);
+/// How often it tries to hand them over.
+const HANDOVERS: u32 = 5;
 
 /// Production's [`Env`].
 pub struct TokioEnv {
@@ -53,11 +55,16 @@ impl Env for TokioEnv {
     fn step_aside(&self) {
         let serves = Handle::try_current()
             .is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread);
-        if serves {
-            // The work that this thread had goes to another one, which has taken over when it drops what it is given.
-            let (given, taken) = std::sync::mpsc::channel::<()>();
-            tokio::spawn(async move { drop(given) });
-            let _ = tokio::task::block_in_place(|| taken.recv_timeout(HANDOVER));
+        if !serves {
+            return;
+        }
+        // This thread's other tasks go to another one. If that blocks in turn, they may come back here when the wait ends.
+        // So they are gone for certain only if one of them runs while this thread waits without having said so.
+        for _ in 0..HANDOVERS {
+            tokio::task::block_in_place(|| runs_a_task_within(HANDOVER));
+            if runs_a_task_within(HANDOVER / 10) {
+                return;
+            }
         }
     }
 
@@ -96,4 +103,11 @@ pub fn random() -> u64 {
         std::process::abort()
     });
     u64::from_be_bytes(bytes)
+}
+
+/// Blocks until the runtime has run a new task; says whether it did in time.
+fn runs_a_task_within(time: Duration) -> bool {
+    let (ran, has_run) = std::sync::mpsc::channel();
+    tokio::spawn(async move { ran.send(()) });
+    has_run.recv_timeout(time).is_ok()
 }

@@ -153,15 +153,15 @@ fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
     );
 }
 
-/// The coordinator has the writes `before`, and has missed `removed` and its `removal`. It gets `removed`, as
+/// The coordinator has the writes `before`, and has missed `others`, `removed` and its `removal`. It gets `removed`, as
 /// from a hint, at some moment while it asks its peers for `command`.
 fn answers_although_a_removed_write_arrives(
-    (before, removed, removal): (&[&str], &str, &str),
+    (before, others, removed, removal): (&[&str], &[&str], &str, &str),
     quorum: Quorum,
     command: &str,
     expected: &Reply,
 ) {
-    for pause in 0..12 {
+    for pause in 0..if others.is_empty() { 12 } else { 90 } {
         simulate(async {
             let mut config = config(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
@@ -175,6 +175,9 @@ fn answers_although_a_removed_write_arrives(
                 delay_ms: 10,
                 ..Weather::default()
             });
+            for words in others {
+                missed_by_the_first(&cluster, words);
+            }
             let late = missed_by_the_first(&cluster, removed);
             missed_by_the_first(&cluster, removal);
             let node = cluster.node(0);
@@ -194,14 +197,14 @@ fn answers_although_a_removed_write_arrives(
 #[test]
 fn a_deleted_value_that_arrives_while_others_are_asked_is_not_read() {
     for quorum in [STRICT, SLOPPY] {
-        let writes = (&[][..], "SET k old", "DEL k");
+        let writes = (&[][..], &[][..], "SET k old", "DEL k");
         answers_although_a_removed_write_arrives(writes, quorum, "GET k", &Reply::Nil);
     }
 }
 
 #[test]
 fn a_deleted_value_that_arrives_while_others_are_asked_is_not_built_on() {
-    let writes = (&[][..], "SET k old", "DEL k");
+    let writes = (&[][..], &[][..], "SET k old", "DEL k");
     for (command, expected) in [
         ("GETSET k new", Reply::Nil),
         ("APPEND k new", Reply::Int(3)),
@@ -213,6 +216,15 @@ fn a_deleted_value_that_arrives_while_others_are_asked_is_not_built_on() {
 
 #[test]
 fn a_removed_member_that_arrives_while_others_are_asked_is_not_read() {
-    let writes = (&["SADD k stays"][..], "SADD k old", "SREM k old");
+    let writes = (&["SADD k stays"][..], &[][..], "SADD k old", "SREM k old");
     answers_although_a_removed_write_arrives(writes, STRICT, "SISMEMBER k old", &Reply::Int(0));
+}
+
+/// The coordinator lacks an element, so it compares the collection with a peer. The old one arrives during that.
+#[test]
+fn a_popped_element_that_arrives_while_lists_are_compared_is_not_popped_again() {
+    let writes = (&[][..], &["RPUSH k next"][..], "LPUSH k old", "LPOP k");
+    for command in ["LPOP k", "LINDEX k 0"] {
+        answers_although_a_removed_write_arrives(writes, STRICT, command, &bulk("next"));
+    }
 }
