@@ -25,6 +25,7 @@ pub enum DecodeError {
 pub type Decoded<T> = Result<T, DecodeError>;
 
 /// Appends `value` as LEB128: 7 bits a byte, least significant first, at most 10 bytes.
+#[inline]
 pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
     if value < 0x80 {
         return out.put_u8(value as u8);

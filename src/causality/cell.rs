@@ -234,6 +234,7 @@ impl Cell {
     }
 
     /// Whether any of its texts is not whole.
+    #[inline]
     pub fn has_large(&self) -> bool {
         self.texts().any(|text| text.large().is_some())
     }

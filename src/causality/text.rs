@@ -137,6 +137,7 @@ impl Text {
     }
 
     /// About how many bytes it takes in memory, in a row or in a message.
+    #[inline]
     pub fn weight(&self) -> usize {
         let write = |(_, text): &(usize, Text)| 16 + text.weight();
         match self {

@@ -38,6 +38,8 @@ pub struct IntakeGate {
     retired: AtomicBool,
     /// What is accepted, if not everything, and why.
     limit: ArcSwapOption<(Intake, String)>,
+    /// Whether there has ever been a limit. Each write looks twice, and this is far cheaper to read.
+    was_limited: AtomicBool,
 }
 
 impl IntakeGate {
@@ -46,6 +48,7 @@ impl IntakeGate {
             committer,
             retired: AtomicBool::new(false),
             limit: ArcSwapOption::empty(),
+            was_limited: AtomicBool::new(false),
         }
     }
 
@@ -73,6 +76,8 @@ impl IntakeGate {
     /// Accepts only `intake` from now on. `why` becomes the error text of refused changes.
     pub fn set(&self, intake: Intake, why: impl Into<String>) {
         let why = why.into();
+        self.was_limited
+            .fetch_or(intake != Intake::All, Ordering::SeqCst);
         self.limit
             .store((intake != Intake::All).then(|| Arc::new((intake, why))));
     }
@@ -88,6 +93,7 @@ impl IntakeGate {
     }
 
     /// Fails after a failed commit, or once the node has stopped.
+    #[inline]
     pub fn check_sound(&self) -> Result<(), Fault> {
         if self.retired.load(Ordering::Relaxed) {
             return Err(Fault::NoWrites("this node is stopping".into()));
@@ -103,10 +109,17 @@ impl IntakeGate {
         }
     }
 
+    #[inline]
+    fn limit(&self) -> Option<Arc<(Intake, String)>> {
+        let was_limited = self.was_limited.load(Ordering::SeqCst);
+        was_limited.then(|| self.limit.load_full()).flatten()
+    }
+
     /// Refuses a change that needs `least`.
+    #[inline]
     pub(super) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;
-        match self.limit.load().as_ref() {
+        match self.limit() {
             Some(held) if held.0 > least => Err(Fault::NoWrites(held.1.clone())),
             _ => Ok(()),
         }
@@ -115,7 +128,7 @@ impl IntakeGate {
     /// Refuses what a command changed, unless it may be taken in.
     pub(super) fn check_changed(&self, changed: &SmallVec<[Changed; 1]>) -> Result<(), Fault> {
         let gone = |changed: &Changed| Visible::of(changed.after.versions(), 0).is_none();
-        match self.limit.load().as_ref() {
+        match self.limit() {
             Some(held) if held.0 > Intake::Leaving && !changed.iter().all(gone) => {
                 Err(Fault::NoWrites(held.1.clone()))
             }
@@ -124,6 +137,7 @@ impl IntakeGate {
     }
 
     /// Refuses a region of which the store lacks a clear that memory has.
+    #[inline]
     pub(super) fn check_stored(&self, state: &RegionState) -> Result<(), Fault> {
         let unsaved = state
             .hidden_until

@@ -83,6 +83,7 @@ impl LongWork {
     }
 
     /// Whether work on so many rows is long.
+    #[inline]
     pub fn is_long(&self, rows: usize) -> bool {
         rows >= self.rows
     }
@@ -145,24 +146,30 @@ fn overlaps(held: &[(Region, Arc<KeySet>)], region: Region, keys: &KeySet) -> bo
 
 impl Effort {
     /// The region's lock was taken.
+    #[inline]
     pub fn begin(&mut self, region: Region) {
         self.region = Some(region);
         self.rows.set(0);
     }
 
     /// It is about to be released.
+    #[inline]
     pub fn end(&mut self) {
         self.stops = false;
         self.stopped.set(None);
-        *self.long.get_mut() = None;
+        if self.long.get_mut().is_some() {
+            *self.long.get_mut() = None;
+        }
     }
 
     /// Says whether the work can start over from here on: it has changed nothing.
+    #[inline]
     pub fn stop_when_long(&mut self, stops: bool) {
         self.stops = stops;
     }
 
     /// Why the work has to start over, if it has to. A command may have ignored the error that told it.
+    #[inline]
     pub fn stopped(&self) -> Option<Stop> {
         self.stopped.get()
     }

@@ -484,13 +484,27 @@ pub fn row_hash(seed: u64, row: &[u8], cell: &Cell) -> u128 {
     if cell.is_empty() {
         return 0;
     }
-    let mut bytes: SmallVec<[u8; 128]> = SmallVec::from_slice(row);
-    for dot in cell.dots() {
-        bytes.extend_from_slice(&dot.actor.0.to_be_bytes());
-        bytes.extend_from_slice(&dot.counter.to_be_bytes());
+    let len = row.len() + cell.versions().len() * DOT_BYTES;
+    let (mut short, mut long) = ([0; 96], Vec::new());
+    let bytes = short.get_mut(..len).unwrap_or_else(|| {
+        long.resize(len, 0);
+        &mut long
+    });
+    let (key, dots) = bytes.split_at_mut(row.len());
+    key.copy_from_slice(row);
+    for (place, dot) in dots
+        .as_chunks_mut::<DOT_BYTES>()
+        .0
+        .iter_mut()
+        .zip(cell.dots())
+    {
+        *place = (u128::from(dot.actor.0) << 64 | u128::from(dot.counter)).to_be_bytes();
     }
-    xxh3_128_with_seed(&bytes, seed)
+    xxh3_128_with_seed(bytes, seed)
 }
+
+/// A dot as it is hashed: actor and counter, big-endian.
+const DOT_BYTES: usize = 16;
 
 /// What the change of a head row makes of the digest, and with it what its key summary says of the key's other rows.
 pub fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
@@ -561,6 +575,20 @@ mod tests {
             });
         });
         cell
+    }
+
+    /// Peers of every release compare these hashes.
+    #[test]
+    fn a_row_is_hashed_as_its_key_and_its_dots() {
+        for (key, values) in [(20, 1), (80, 1), (81, 1), (20, 9)] {
+            let mut bytes = vec![7; key];
+            for counter in 1..=values {
+                bytes.put_u64(1);
+                bytes.put_u64(counter);
+            }
+            let expected = xxh3_128_with_seed(&bytes, 5);
+            assert_eq!(row_hash(5, &bytes[..key], &row(values)), expected);
+        }
     }
 
     #[test]

@@ -48,6 +48,7 @@ impl DerefMut for Locked<'_> {
 }
 
 impl Drop for Locked<'_> {
+    #[inline]
     fn drop(&mut self) {
         self.0.effort.end();
     }
@@ -165,6 +166,7 @@ impl RegionTable {
     }
 
     /// Whether a region has ever held something.
+    #[inline]
     pub fn exists(&self, region: Region) -> bool {
         let state = self.states.get(self.place(region));
         state.is_some_and(|state| state.get().is_some())

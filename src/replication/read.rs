@@ -128,18 +128,13 @@ impl Coordinator {
         task: Task,
         command: ReadCommand,
     ) -> Started {
+        if view.is_sole(region) && view.counts(view.me) {
+            return self.read_alone(view, region, &task, command);
+        }
         let need = self.quorums.read(&task, view.ring.owner_count(region));
         let (here, asking) = self.to_read(view, region, need);
         if asking.others == 0 {
-            let finished = self
-                .read_here(region, &task, command, &Vetted::default())
-                .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
-            trace::note(Step::Enough(need.replicas));
-            let report = task.quorum.report.then_some(view.me);
-            return Started::Done(match report {
-                Some(me) => self.reported(finished, region, need.replicas, [me]),
-                None => finished,
-            });
+            return self.read_alone(view, region, &task, command);
         }
         let entered = match self.load.admit(view, &task.args) {
             Ok(entered) => entered,
@@ -185,6 +180,26 @@ impl Coordinator {
             let heard = here.into_iter().chain(heard);
             this.reported(finished, region, need.replicas, heard)
         }))
+    }
+
+    /// Reads where this node is the whole quorum.
+    #[inline]
+    fn read_alone(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        task: &Task,
+        command: ReadCommand,
+    ) -> Started {
+        let finished = self
+            .read_here(region, task, command, &Vetted::default())
+            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
+        trace::note(Step::Enough(1));
+        Started::Done(if task.quorum.report {
+            self.reported(finished, region, 1, [view.me])
+        } else {
+            finished
+        })
     }
 
     /// Whether this node counts for a read, and which peers to ask besides: owners first, then

@@ -1,12 +1,13 @@
 //! One request explained: what became of a command, step by step, with the time of each.
 //!
-//! A trace is local to the command's task, so no function has to pass it on. Without a trace, a
-//! step costs one thread-local read. A remote coordinator keeps its own trace, and returns it with
+//! A trace is local to the command's task, so no function has to pass it on. While there is no trace, a
+//! step costs one atomic read. A remote coordinator keeps its own trace, and returns it with
 //! the reply. Deliberately absent: steps after the reply.
 //!
 //! Requests have no `tracing` spans: those would cost every request, and record the same steps twice.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -21,6 +22,9 @@ use crate::resp::Reply;
 tokio::task_local! {
     static TRACE: Trace;
 }
+
+/// How many traces there are in this process.
+static TRACES: AtomicUsize = AtomicUsize::new(0);
 
 /// A trace in progress. Clones share their state.
 #[derive(Debug, Clone)]
@@ -76,32 +80,44 @@ pub(super) enum Step {
 }
 
 /// Notes a step, if a trace is kept of what runs now.
+#[inline]
 pub(super) fn note(step: Step) {
-    let _ = TRACE.try_with(|trace| trace.add(step));
+    if is_kept() {
+        let _ = TRACE.try_with(|trace| trace.add(step));
+    }
 }
 
 /// Whether the running command is traced.
+#[inline]
 pub(super) fn is_kept() -> bool {
-    TRACE.try_with(|_| ()).is_ok()
+    TRACES.load(Ordering::Relaxed) > 0 && TRACE.try_with(|_| ()).is_ok()
+}
+
+impl Timeline {
+    fn new(began: Instant, steps: Vec<(Duration, Step)>) -> Arc<Timeline> {
+        TRACES.fetch_add(1, Ordering::Relaxed);
+        let steps = Mutex::new(steps);
+        Arc::new(Timeline { began, steps })
+    }
+}
+
+impl Drop for Timeline {
+    fn drop(&mut self) {
+        TRACES.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Trace {
     /// A trace that begins now.
     pub fn begin() -> Trace {
-        Trace(Arc::new(Timeline {
-            began: Instant::now(),
-            steps: Mutex::default(),
-        }))
+        Trace(Timeline::new(Instant::now(), Vec::new()))
     }
 
     /// The trace of a command that has waited so long for its turn.
     pub fn begin_after(waited: Duration) -> Trace {
         let now = Instant::now();
         let began = now.checked_sub(waited).unwrap_or(now);
-        Trace(Arc::new(Timeline {
-            began,
-            steps: Mutex::new(vec![(waited, Step::Begins)]),
-        }))
+        Trace(Timeline::new(began, vec![(waited, Step::Begins)]))
     }
 
     /// The trace of the running command, or else a new one.

@@ -100,6 +100,7 @@ impl Vetted {
     }
 
     /// Whether there is no peer.
+    #[inline]
     pub fn is_empty(&self) -> bool {
         self.by_peer.is_empty()
     }

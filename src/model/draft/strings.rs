@@ -76,6 +76,7 @@ impl Draft<'_> {
 }
 
 /// A cell as it leaves a draft: with patches in the place of edited texts.
+#[inline]
 pub(super) fn with_patches(mut cell: Arc<Cell>) -> Arc<Cell> {
     if cell.has_large() {
         for text in Arc::make_mut(&mut cell).texts_mut() {

@@ -25,6 +25,7 @@ const STAGED: (usize, usize) = (1 << 13, 8 << 20);
 
 impl Replica {
     /// Gives a cell the form in which it is stored. `shown` is what its row has now, if nothing of that can be hidden.
+    #[inline]
     pub(super) fn page(
         &self,
         state: &mut RegionState,

@@ -127,6 +127,7 @@ impl Pages {
     }
 
     /// Whether storing these bytes would have to write a blob under the region's lock.
+    #[inline]
     pub fn needs_preparing(&self, bytes: &Bytes) -> bool {
         bytes.len() >= self.sizes.blob && !self.prepared.lock().contains_key(&place(bytes))
     }
@@ -182,6 +183,7 @@ impl Pages {
     }
 
     /// Takes changes into memory that the committer has under `ticket`.
+    #[inline]
     pub(super) fn submitted(&self, changes: PageChanges, ticket: Ticket) {
         if changes.is_empty() {
             return;

@@ -71,6 +71,7 @@ struct Writer<'a> {
 
 impl Pages {
     /// Whether [`Pages::store_cell`] has anything to do for a cell, if its row had no large text.
+    #[inline]
     pub(in crate::replica) fn concerns(&self, cell: &Cell) -> bool {
         let is_large = |text: &Text| text.large().is_some() || text.len() > self.sizes.paged;
         cell.texts().any(is_large)
