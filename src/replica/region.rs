@@ -362,6 +362,10 @@ impl RegionState {
 
     /// Counts a change of a row of `token`; answers whether it made siblings of what was one value or none.
     pub fn count(&mut self, token: Token, before: &Cell, after: &Cell) -> bool {
+        if is_plain(after) && (is_plain(before) || before.is_blank()) {
+            self.counts.keys += u64::from(before.is_blank());
+            return false;
+        }
         let (old, new) = (facts(before), facts(after));
         self.counts.keys = moved(self.counts.keys, old.present, new.present);
         self.counts.expiring = moved(self.counts.expiring, old.expiring, new.expiring);
@@ -510,6 +514,15 @@ const DOT_BYTES: usize = 16;
 pub fn difference(seed: u64, row: &[u8], before: &Cell, after: &Cell) -> u128 {
     let others = |head: &Cell| head.summary().map_or(0, KeySummary::digest);
     row_hash(seed, row, before) ^ row_hash(seed, row, after) ^ others(before) ^ others(after)
+}
+
+/// Whether a head row is one string that never ends, as most are.
+fn is_plain(cell: &Cell) -> bool {
+    let [version] = cell.versions() else {
+        return false;
+    };
+    let lasts = matches!(&version.payload, Payload::Value(value) if value.deadline.is_none());
+    lasts && cell.summary().is_none()
 }
 
 /// What a head row adds.

@@ -32,6 +32,7 @@ mod place;
 mod process;
 mod publish;
 mod replicas;
+mod reservations;
 mod restart;
 mod scripts;
 mod secrets;

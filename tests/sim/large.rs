@@ -8,6 +8,7 @@ use redynamo::base::id::Db;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::TextSizes;
+use redynamo::node::Wish;
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::config::Weather;
@@ -50,7 +51,11 @@ fn value() -> Bytes {
 
 /// Sets the large value through node 0, however long that takes.
 async fn set_large(world: Arc<World>, key: String) -> Reply {
-    let args: Arguments = ["SET".into(), key.into(), value()].into_iter().collect();
+    write_large(world, "SET", key).await
+}
+
+async fn write_large(world: Arc<World>, command: &'static str, key: String) -> Reply {
+    let args: Arguments = [command.into(), key.into(), value()].into_iter().collect();
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let coordinator = world.node(0).unwrap().0.coordinator.clone();
     coordinator.run(task).await.reply
@@ -75,6 +80,47 @@ fn a_write_that_travels_for_many_timeouts_is_acknowledged_and_holds_up_no_other(
             world.end();
         });
     }
+}
+
+#[test]
+fn a_large_write_is_acknowledged_while_small_ones_replace_it() {
+    simulate(async {
+        let (world, key, _) = slow_cluster(0).await;
+        let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));
+        while !large.is_finished() {
+            assert_eq!(send(&world, 2, &format!("SET {key} a")).await, Reply::ok());
+        }
+        assert_eq!(large.await.unwrap(), Reply::bulk("a"));
+        world.end();
+    });
+}
+
+#[test]
+fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() {
+    simulate(async {
+        let (world, key, small) = slow_cluster(0).await;
+        let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));
+        let node = world.node(1).unwrap().0;
+        let region = node.coordinator.region_of(Db(0), key.as_bytes());
+        while node.replica().tally(region).keys == 0 {
+            sleep(Duration::from_millis(10)).await;
+        }
+        let wish = Wish::Join {
+            node: world.id(0),
+            weight: Some(100),
+            zone: None,
+        };
+        node.layout.wish(&wish, true).unwrap();
+        while !large.is_finished() {
+            let told = send(&world, 2, &format!("INCR {small}")).await;
+            assert!(!told.is_error(), "{told:?}");
+        }
+        assert_eq!(large.await.unwrap(), Reply::Nil);
+        world.rests(Duration::from_secs(600)).await.unwrap();
+        let view = node.coordinator.view.load();
+        assert_eq!(view.coordinator(region.partition), Some(world.id(0)));
+        world.end();
+    });
 }
 
 #[test]
