@@ -15,7 +15,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::base::id::Region;
+use crate::base::id::{Partition, Region};
 use crate::model::{Fault, KeySet};
 
 /// Bytes that take as long as a row.
@@ -100,6 +100,12 @@ impl LongWork {
         // Without the lock: finding the keys of a large command takes long.
         let keys = is_busy.then(keys);
         keys.is_some_and(|keys| overlaps(&self.held.lock(), region, &keys))
+    }
+
+    /// Whether long work holds keys of a partition, in any database.
+    pub fn holds_in(&self, partition: Partition) -> bool {
+        let held = self.held.lock();
+        held.iter().any(|(at, _)| at.partition == partition)
     }
 
     /// Whether long work holds all keys of a region.

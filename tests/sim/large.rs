@@ -56,6 +56,10 @@ async fn set_large(world: Arc<World>, key: String) -> Reply {
 
 async fn write_large(world: Arc<World>, command: &'static str, key: String) -> Reply {
     let args: Arguments = [command.into(), key.into(), value()].into_iter().collect();
+    run(world, args).await
+}
+
+async fn run(world: Arc<World>, args: Arguments) -> Reply {
     let task = Task::new(resolve(&args).unwrap(), args, Db(0), Quorum::default());
     let coordinator = world.node(0).unwrap().0.coordinator.clone();
     coordinator.run(task).await.reply
@@ -119,6 +123,33 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         world.rests(Duration::from_secs(600)).await.unwrap();
         let view = node.coordinator.view.load();
         assert_eq!(view.coordinator(region.partition), Some(world.id(0)));
+        world.end();
+    });
+}
+
+#[test]
+fn a_large_command_is_acknowledged_while_the_first_coordinator_of_its_key_returns() {
+    simulate(async {
+        let (world, key, small) = slow_cluster(0).await;
+        world.crash(1, Crash::Kill);
+        sleep(Duration::from_secs(10)).await;
+        let members: String = (0..500).map(|at| format!(" {at}")).collect();
+        let (words, asked) = (["SADD ", &key, &members].concat(), world.clone());
+        let large = tokio::spawn(async move {
+            let args: Arguments = words.split(' ').map(|it| it.to_owned().into()).collect();
+            run(asked, args).await
+        });
+        let node = world.node(0).unwrap().0;
+        let region = node.coordinator.region_of(Db(0), key.as_bytes());
+        let has_it = |at| world.node(at).unwrap().0.replica().tally(region).keys > 0;
+        while !has_it(0) && !has_it(2) {
+            sleep(Duration::from_millis(10)).await;
+        }
+        world.start(1);
+        while !large.is_finished() {
+            send(&world, 2, &format!("INCR {small}")).await;
+        }
+        assert_eq!(large.await.unwrap(), Reply::Int(500));
         world.end();
     });
 }

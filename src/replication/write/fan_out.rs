@@ -20,6 +20,7 @@ use futures_util::stream::FuturesUnordered;
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
+use super::term::SlowWrite;
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
@@ -58,6 +59,8 @@ pub(in crate::replication) struct FanOut {
     delta: Delta,
     /// How long a peer takes for it says nothing about that peer.
     is_large: bool,
+    /// Held while its replicas may have to fetch something, and a client waits.
+    slow: Option<SlowWrite>,
     conditional: bool,
     stand_ins_look: bool,
     asked: FuturesUnordered<BoxFuture<'static, Said>>,
@@ -107,6 +110,8 @@ impl Coordinator {
             self.note_written(&delta, term);
         }
         let is_large = self.transfers.is_large(&delta);
+        let slow = (is_large || delta.large_texts().next().is_some())
+            .then(|| self.terms.slow_write(delta.region.partition));
         let mut request = Request::Apply {
             delta,
             term: under.term,
@@ -135,6 +140,7 @@ impl Coordinator {
         let mut fan_out = FanOut {
             delta: delta_in(request),
             is_large,
+            slow,
             conditional,
             stand_ins_look: conditional && under.stand_ins_look,
             asked: FuturesUnordered::new(),
@@ -181,6 +187,7 @@ impl Coordinator {
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
     /// stand-in.
     pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
+        fan_out.release_term();
         // What is dropped here, a sync heals.
         if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
             return self.drop_aside(fan_out);
@@ -308,9 +315,9 @@ impl FanOut {
         self.pending.iter().map(|replica_slot| replica_slot.node)
     }
 
-    /// Whether its replicas may have to fetch something before they can apply it.
-    pub(super) fn may_be_slow(&self) -> bool {
-        self.is_large || self.delta.large_texts().next().is_some()
+    /// No client waits for it any more, so no new coordinator has to.
+    pub(super) fn release_term(&mut self) {
+        self.slow = None;
     }
 
     /// The time since the fan-out began.

@@ -624,10 +624,6 @@ impl Coordinator {
         let Need {
             replicas, strict, ..
         } = writing.need;
-        let _slow = attempt
-            .fan_out
-            .may_be_slow()
-            .then(|| self.terms.slow_write(writing.region.partition));
         for tried in 0.. {
             match attempt
                 .fan_out
@@ -692,7 +688,8 @@ impl Coordinator {
     /// Replies that the outcome is unknown. The write is still replicated, and is withdrawn if
     /// another coordinator turns out to have written concurrently: otherwise both writes would seem
     /// to have succeeded.
-    fn give_up(self: Arc<Self>, writing: Writing, attempt: Attempt, why: String) -> Finished {
+    fn give_up(self: Arc<Self>, writing: Writing, mut attempt: Attempt, why: String) -> Finished {
+        attempt.fan_out.release_term();
         if writing.abandoned {
             return Finished::unknown(why);
         }

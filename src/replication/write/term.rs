@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep, timeout_at};
 
+pub(super) use self::handover::SlowWrite;
 use super::fan_out::Nodes;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::ClusterView;

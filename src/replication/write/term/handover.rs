@@ -19,7 +19,7 @@ use crate::peer::{Request, Response};
 /// How soon a former coordinator is asked again.
 const PAUSE: Duration = Duration::from_millis(10);
 /// The longest wait: one that does not know of the change may begin write after write.
-const LONGEST: Duration = Duration::from_secs(60);
+const LONGEST: Duration = Duration::from_secs(300);
 
 /// A write that its replicas may still be fetching, until this is dropped.
 pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
@@ -31,18 +31,25 @@ impl HeldTerms {
         SlowWrite(self.clone(), partition)
     }
 
-    /// Those of some partitions in which this node has such writes, with their latest terms.
+    /// Those of some partitions in which this node has such writes or may be evaluating one, with their latest terms.
     pub fn with_slow_writes(&self, partitions: &[Partition]) -> Vec<(Partition, Term)> {
-        let has_some = |at: &&Partition| self.with(**at, |place| place.slow_writes) > Some(0);
+        // In this order, since a write is noted before its keys are released.
+        let has_some = |at: &&Partition| {
+            self.core.replica.long_work().holds_in(**at)
+                || self.with(**at, |place| place.slow_writes) > Some(0)
+        };
         let with_term = |at: &Partition| (*at, self.core.replica.terms().latest(*at));
         partitions.iter().filter(has_some).map(with_term).collect()
     }
 
-    /// Waits for the writes of each live node that is handing one of these partitions over.
+    /// Waits for the writes of each live node that is handing one of these partitions over, or was the coordinator of one
+    /// with large work under way. In other cases a takeover must not wait for a node that may be failing.
     pub(super) async fn await_former_coordinators(&self, partitions: &[Partition]) {
         let view = self.core.view.load_full();
         let mut former = BTreeMap::<NodeId, Vec<Partition>>::new();
-        for partition in partitions.iter().filter(|at| view.is_changing(**at)) {
+        let is_busy = |at| self.core.progress.later(Some(any_region(at))).is_some();
+        let waits = |at: &&Partition| view.is_changing(**at) || is_busy(**at);
+        for partition in partitions.iter().filter(waits) {
             let node = self.core.replica.terms().latest(*partition).node;
             if node != view.me && view.is_live(node) {
                 former.entry(node).or_default().push(*partition);
@@ -64,13 +71,18 @@ impl HeldTerms {
                 timeout(time, self.core.env.call(node, &request)).await
             && !busy.is_empty()
         {
-            let region = |(partition, _)| Region {
-                db: Db::OWN,
-                partition,
-            };
-            self.core.progress.hear(busy.into_iter().map(region));
+            let busy = busy.into_iter().map(|(at, _)| any_region(at));
+            self.core.progress.hear(busy);
             sleep(PAUSE).await;
         }
+    }
+}
+
+/// Progress in one region counts for all of its partition.
+fn any_region(partition: Partition) -> Region {
+    Region {
+        db: Db::OWN,
+        partition,
     }
 }
 
