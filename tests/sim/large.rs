@@ -23,6 +23,10 @@ const LEN: usize = 30_000;
 
 /// Three nodes, a key that node 1 coordinates, and a small key in the same partition.
 async fn slow_cluster(seed: u64) -> (Arc<World>, String, String) {
+    slow_cluster_of(3, seed).await
+}
+
+async fn slow_cluster_of(nodes: usize, seed: u64) -> (Arc<World>, String, String) {
     let text_sizes = TextSizes {
         edited: 100,
         paged: 100,
@@ -33,7 +37,7 @@ async fn slow_cluster(seed: u64) -> (Arc<World>, String, String) {
     };
     let config = SimConfig {
         text_sizes,
-        ..config(3, 3, 8)
+        ..config(nodes, 3, 8)
     };
     let world = started(config, seed).await;
     world.net.set_weather(Weather {
@@ -102,7 +106,7 @@ fn a_large_write_is_acknowledged_while_small_ones_replace_it() {
 #[test]
 fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() {
     simulate(async {
-        let (world, key, small) = slow_cluster(0).await;
+        let (world, key, small) = slow_cluster_of(4, 0).await;
         let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));
         let node = world.node(1).unwrap().0;
         let region = node.coordinator.region_of(Db(0), key.as_bytes());
@@ -110,8 +114,8 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
             sleep(Duration::from_millis(10)).await;
         }
         let wish = Wish::Join {
-            node: world.id(0),
-            weight: Some(100),
+            node: world.id(1),
+            weight: Some(0),
             zone: None,
         };
         node.layout.wish(&wish, true).unwrap();
@@ -122,7 +126,7 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         assert_eq!(large.await.unwrap(), Reply::Nil);
         world.rests(Duration::from_secs(600)).await.unwrap();
         let view = node.coordinator.view.load();
-        assert_eq!(view.coordinator(region.partition), Some(world.id(0)));
+        assert_ne!(view.coordinator(region.partition), Some(world.id(1)));
         world.end();
     });
 }
