@@ -82,7 +82,7 @@ pub use self::region::Tally;
 pub use self::region_table::Busy;
 use self::region_table::RegionTable;
 use self::reservation::Access;
-pub use self::reservation::{Length, Reach};
+pub use self::reservation::{Demand, Length};
 pub use self::shown::Hiding;
 use self::stamps::Stamps;
 pub use self::sync::compare::LeafRows;
@@ -304,7 +304,7 @@ impl Replica {
     /// which the rows of a large collection are counted for the first read by rank.
     pub fn view_keys<T>(
         &self,
-        (region, reach): (Region, Reach),
+        (region, demand): (Region, Demand),
         now: u64,
         mut read: impl FnMut(&mut View) -> T,
     ) -> T {
@@ -313,7 +313,7 @@ impl Replica {
         }
         loop {
             let turn = |state: &mut Access| Ok(self.turn(state, region, now, &mut read));
-            match self.within(region, reach, turn) {
+            match self.within(region, demand, turn) {
                 Ok((answer, false)) => return answer,
                 Ok((_, true)) => {}
                 Err(busy) => return self.look_at_rows(&mut Unread(Err(busy)), region, now, read),
@@ -376,21 +376,21 @@ impl Replica {
     ) -> Result<(T, Option<Commit<S>>), E> {
         let mut change = Some(change);
         let once = |draft: &mut Draft| change.take().ok_or(Fault::Stopped)?(draft);
-        self.update_keys((region, Reach::WHOLE), now, || Ok(()), once, replicate)
+        self.update_keys((region, Demand::WHOLE), now, || Ok(()), once, replicate)
     }
 
     /// Like [`Replica::update`], for a command: `change` may be started over, and only its last draft counts. `admit` may
     /// refuse it whenever it has just got its keys.
     pub fn update_keys<T, S, E: From<Fault>>(
         &self,
-        (region, reach): (Region, Reach),
+        (region, demand): (Region, Demand),
         now: u64,
         admit: impl Fn() -> Result<(), E>,
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
         mut replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         self.intake.check_takes(Intake::Removals)?;
-        self.within(region, reach, |state| {
+        self.within(region, demand, |state| {
             admit()?;
             loop {
                 let mut row_source = self.rows(state);
@@ -482,11 +482,11 @@ impl Replica {
         self.intake.check_takes(Intake::Removals)?;
         self.stamps.observe(delta, now);
         let is_long = delta.clear.is_none() && self.long_work.is_long(delta.rows.len());
-        let reach = Reach {
+        let demand = Demand {
             keys: &|| delta.keys(),
             length: if is_long { Length::Long } else { Length::Any },
         };
-        let mut state = self.access(delta.region, reach)?;
+        let mut state = self.access(delta.region, demand)?;
         self.identity
             .refuse_unissued(&state, || delta_names_unissued(&state, delta))?;
         self.apply_locked(&mut state, delta, conditional.then_some(now), hint)

@@ -26,7 +26,7 @@ use crate::model::{Fault, KeySet};
 
 /// The keys that a command names, and what is known of its length.
 #[derive(Clone, Copy)]
-pub struct Reach<'a> {
+pub struct Demand<'a> {
     /// Called only where long work is involved. A command that needs other keys is started over, with all keys.
     pub keys: &'a dyn Fn() -> KeySet,
     /// What becomes of it if it is long.
@@ -44,9 +44,9 @@ pub enum Length {
     Any,
 }
 
-impl Reach<'static> {
+impl Demand<'static> {
     /// All keys of a region, under its lock. Such work is never started over.
-    pub const WHOLE: Self = Reach {
+    pub const WHOLE: Self = Demand {
         keys: &KeySet::all,
         length: Length::Any,
     };
@@ -77,28 +77,30 @@ impl Replica {
     pub(super) fn within<T, E: From<Fault>>(
         &self,
         region: Region,
-        mut reach: Reach,
+        mut demand: Demand,
         mut work: impl FnMut(&mut Access) -> Result<T, E>,
     ) -> Result<T, E> {
         loop {
-            let mut access = self.access(region, reach)?;
+            let mut access = self.access(region, demand)?;
             let done = work(&mut access);
             match access.effort.stopped() {
                 None => return done,
-                Some(Stop::Long) => reach.length = Length::Long,
-                Some(Stop::Strayed) => reach.keys = &KeySet::all,
+                Some(Stop::Long) => demand.length = Length::Long,
+                Some(Stop::Strayed) => demand.keys = &KeySet::all,
             }
         }
     }
 
     /// The region's lock, or a reservation, once these keys are free.
     #[inline]
-    pub(super) fn access(&self, region: Region, reach: Reach) -> Result<Access<'_>, Fault> {
-        if reach.length == Length::Long {
-            return self.reserve(region, (reach.keys)()).map(Access::Reserved);
+    pub(super) fn access(&self, region: Region, demand: Demand) -> Result<Access<'_>, Fault> {
+        if demand.length == Length::Long {
+            return self.reserve(region, (demand.keys)()).map(Access::Reserved);
         }
-        let mut state = self.regions.lock_for(region, reach.keys)?;
-        state.effort.stop_when_long(reach.length == Length::Unknown);
+        let mut state = self.regions.lock_for(region, demand.keys)?;
+        state
+            .effort
+            .stop_when_long(demand.length == Length::Unknown);
         Ok(Access::Locked(state))
     }
 

@@ -101,7 +101,7 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
     assert!(turns > 5, "{turns}");
     for _ in 0..50 {
         replica
-            .view_keys((REGION, Reach::WHOLE), 0, |view| {
+            .view_keys((REGION, Demand::WHOLE), 0, |view| {
                 check_places(view, &there, &mut rng)
             })
             .unwrap();

@@ -36,7 +36,7 @@ use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey, View};
 use crate::peer::{Request, Response};
-use crate::replica::Reach;
+use crate::replica::Demand;
 
 /// Most rows of a collection that are compared for a read where this node holds everything acknowledged anyway: larger
 /// ones are left to syncs.
@@ -238,13 +238,13 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let reach = Reach {
+        let demand = Demand {
             keys: &|| self.key_set(task),
             length: self.length_of(task),
         };
         let answer = self
             .replica
-            .view_keys((region, reach), self.env.now_ms(), |view| {
+            .view_keys((region, demand), self.env.now_ms(), |view| {
                 trace::note(Step::Locked);
                 if !self.is_vetted(vetted, task, |key| view.cell(key)) {
                     None

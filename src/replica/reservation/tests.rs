@@ -47,12 +47,12 @@ fn command(
     change: impl FnMut(&mut Draft) -> Result<(), Fault>,
     told: impl FnOnce(),
 ) -> Option<Delta> {
-    let reach = Reach {
+    let demand = Demand {
         keys: &|| key_set(key),
         length: Length::Unknown,
     };
     let replicate = |delta, _| (told(), delta).1;
-    let done = replica.update_keys((REGION, reach), 0, || Ok(()), change, Some(replicate));
+    let done = replica.update_keys((REGION, demand), 0, || Ok(()), change, Some(replicate));
     done.unwrap().1?.told
 }
 
@@ -74,12 +74,12 @@ fn count(view: &mut View, key: &str) -> Result<usize, Fault> {
 }
 
 fn members(replica: &Replica, key: &str) -> usize {
-    let reach = Reach {
+    let demand = Demand {
         keys: &|| key_set(key),
         length: Length::Unknown,
     };
     let read = |view: &mut View| count(view, key);
-    replica.view_keys((REGION, reach), 0, read).unwrap()
+    replica.view_keys((REGION, demand), 0, read).unwrap()
 }
 
 fn is_reserved(replica: &Replica, key: &str) -> bool {
@@ -196,12 +196,12 @@ fn readers_of_a_reserved_key_or_of_the_whole_region_see_all_of_the_work() {
         |replica| replica.view(REGION, 0, |it| count(it, "large")).unwrap(),
         // It names one key and reads another.
         |replica| {
-            let reach = Reach {
+            let demand = Demand {
                 keys: &|| key_set("a"),
                 length: Length::Any,
             };
             let read = |view: &mut View| count(view, "large").unwrap_or(0);
-            replica.view_keys((REGION, reach), 0, read)
+            replica.view_keys((REGION, demand), 0, read)
         },
     ];
     let start_readers = || {

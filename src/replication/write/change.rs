@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::base::id::Region;
 use crate::commands::{Answer, Call, CommandError, events};
 use crate::model::{Delta, Draft, Fault};
-use crate::replica::{Commit, Reach};
+use crate::replica::{Commit, Demand};
 use crate::replication::pubsub::events::Noted;
 use crate::replication::route::TOO_LATE;
 use crate::replication::scripts::{script, transaction};
@@ -27,7 +27,7 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let reach = Reach {
+        let demand = Demand {
             keys: &|| self.key_set(task),
             length: self.length_of(task),
         };
@@ -36,8 +36,13 @@ impl Coordinator {
             self.check_time(task)
         };
         let change = |draft: &mut Draft| change(&call, draft);
-        self.replica
-            .update_keys((region, reach), self.env.now_ms(), admit, change, replicate)
+        self.replica.update_keys(
+            (region, demand),
+            self.env.now_ms(),
+            admit,
+            change,
+            replicate,
+        )
     }
 
     /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
