@@ -21,8 +21,11 @@ pub struct ExpiryIndex {
     keys: BTreeMap<(u64, Token), u32>,
     sum: ExpirySum,
     /// Of a reservation: its moves, which only the region's index carries out.
-    moves: Option<Vec<(Token, Option<u64>, Option<u64>)>>,
+    moves: Option<Vec<MovedDeadline>>,
 }
+
+/// A key's token, and its deadline before and after.
+type MovedDeadline = (Token, Option<u64>, Option<u64>);
 
 /// The number of expiring keys and the sum of their deadlines, for the mean TTL.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
