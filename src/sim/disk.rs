@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::env::SimEnv;
 use super::oracle::Oracle;
@@ -25,6 +25,17 @@ use crate::storage::{
 /// How many of its former states a disk can return to.
 const REMEMBERED: usize = 4;
 
+/// A node may read each row that its disk ever took so many times within one moment, and so many rows besides.
+const READ_AT_ONCE: (u64, u64) = (20, 10_000);
+
+/// How much a disk is read. No time passes while a node computes, so work that grows faster than its job shows only here.
+#[derive(Default)]
+struct Wear {
+    written: u64,
+    /// The moment of the last read, and the rows read in it.
+    read: Option<(Instant, u64)>,
+}
+
 /// A disk. It outlives the node that writes to it.
 pub struct SimDisk {
     rows: MemoryStore,
@@ -38,6 +49,7 @@ pub struct SimDisk {
     broken: AtomicBool,
     /// Its rows are older than its mark.
     torn: AtomicBool,
+    wear: Mutex<Wear>,
 }
 
 impl SimDisk {
@@ -52,6 +64,7 @@ impl SimDisk {
             past: Mutex::default(),
             broken: AtomicBool::new(false),
             torn: AtomicBool::new(false),
+            wear: Mutex::default(),
         })
     }
 
@@ -121,6 +134,21 @@ impl SimDisk {
         self.broken.store(broken, Ordering::Relaxed);
     }
 
+    /// Counts rows that are read in order; false if they are more than any job needs.
+    fn note_read(&self, rows: usize) -> bool {
+        let (now, mut wear) = (Instant::now(), self.wear.lock());
+        let before = wear.read.filter(|(at, _)| *at == now);
+        let before = before.map_or(0, |(_, rows)| rows);
+        let (read, written) = (before + rows as u64, wear.written);
+        wear.read = Some((now, read));
+        let most = READ_AT_ONCE.0 * written + READ_AT_ONCE.1;
+        if before <= most && read > most {
+            let why = format!("a node stood still over {read} rows, of {written} ever written");
+            self.oracle.lock().violate(why);
+        }
+        read <= most
+    }
+
     fn check_writable(&self) -> Result<(), StoreError> {
         if self.is_broken() {
             Err(StoreError::Failed("no space is left".into()))
@@ -157,7 +185,16 @@ impl Store for SimDisk {
         to: &[u8],
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.rows.range(space, from, to, limit)
+        let rows = self.rows.range(space, from, to, limit)?;
+        if self.plant == Some(Plant::RowsSoughtFromTheFirst) {
+            for count in 1..rows.len() {
+                if !self.note_read(self.rows.range(space, from, to, count)?.len()) {
+                    break;
+                }
+            }
+        }
+        self.note_read(rows.len());
+        Ok(rows)
     }
 
     fn range_back(
@@ -167,11 +204,14 @@ impl Store for SimDisk {
         to: &[u8],
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.rows.range_back(space, from, to, limit)
+        let rows = self.rows.range_back(space, from, to, limit)?;
+        self.note_read(rows.len());
+        Ok(rows)
     }
 
     fn write(&self, mut batch: Batch, mut durability: Durability) -> Result<(), StoreError> {
         self.oracle.lock().sees_batch(&batch, None);
+        self.wear.lock().written += batch.len() as u64;
         let is_paged = |change: &&Change| {
             let cell = change
                 .value

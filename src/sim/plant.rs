@@ -158,6 +158,8 @@ plants! {
     JoinKeepsWeight,
     /// The time that an answer has waited counts as an error of its sender's clock.
     DelayTakenForSkew,
+    /// Each row of a collection is sought from the first one, so that reading or recounting it costs the square of its size.
+    RowsSoughtFromTheFirst,
 }
 
 impl Plant {
@@ -479,6 +481,7 @@ impl Plant {
             Plant::PagesTakenForAll | Plant::RowsMisplaced => {
                 !config.old.is_empty() && config.earlier == 0
             }
+            Plant::RowsSoughtFromTheFirst => !config.old.is_empty(),
             Plant::ReapedUnasked => !config.old.is_empty() && cuts + ambushes > 0,
             Plant::JoinKeepsWeight => config.operators.count > 0 && ambushes > 0,
             Plant::CommandsWithoutEnd => config.earlier == 0 && cuts + config.faults.pauses > 0,

@@ -330,21 +330,23 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
         _ if last.is_empty() => Ok(()),
         _ => Err(format!("{last:?} has expired and is there: {cell:?}")),
     }?;
-    // A node of the first release knows no signs of progress: it gives up on large writes, and deposes them.
-    let is_patient = world.config.earlier == 0 || !world.config.has_large_values();
-    if world.config.is_calm() && is_patient {
-        check_calm(ops, &cell)
+    if config.is_calm() {
+        // A node of the first release knows no signs of progress: it gives up on large writes, and deposes them.
+        let is_patient = config.earlier == 0 || !config.has_large_values();
+        check_calm(ops, &cell, is_patient)
     } else {
         Ok(())
     }
 }
 
-/// With nothing going wrong there is one coordinator: no siblings, nothing refused, nothing unknown.
-fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
-    if let Some(op) = ops
-        .iter()
-        .find(|op| op.outcome != Outcome::Done && op.deed != Deed::Move)
-    {
+/// With nothing going wrong there is one coordinator: no siblings, nothing refused, and among patient nodes nothing unknown.
+fn check_calm(ops: &[Op], cell: &Cell, is_patient: bool) -> Result<(), String> {
+    let has_failed = |op: &&Op| match op.outcome {
+        Outcome::Done => false,
+        Outcome::NotDone => op.deed != Deed::Move,
+        Outcome::Unknown => op.deed != Deed::Move && is_patient,
+    };
+    if let Some(op) = ops.iter().find(has_failed) {
         return Err(format!("nothing went wrong and yet: {op:?}"));
     }
     let blind = ops.iter().any(|op| matches!(&op.deed, Deed::Put { .. }));

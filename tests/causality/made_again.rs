@@ -2,8 +2,8 @@
 //! not seen. The replica with that member has to count the rows again and rebuild the index.
 //!
 //! Looking for each stored row among the changed ones would cost the square of the size, and hold
-//! the partition for minutes. The simulator cannot show that, since no time passes there while a
-//! node computes.
+//! the partition for minutes. No time passes in the simulator while a node computes, so it shows
+//! such work only where that reads the disk (`Plant::RowsSoughtFromTheFirst`).
 
 use std::ops::Range;
 

@@ -321,6 +321,28 @@ fn write_until_full(wire: &mut Wire, round: u64) -> usize {
     written
 }
 
+/// Deletes all keys with `FLUSHALL`, or the first `count` with `DEL`. A merge may use up the reserve for a moment, and
+/// deletions are refused meanwhile: they are tried again, as a client would.
+fn make_room(wire: &mut Wire, delete: &str, count: usize) {
+    let mut insist = |words: &str, done: Value| {
+        let mut was_refused = false;
+        wait_until(words, || {
+            let reply = wire.say(words);
+            let is_done = reply == done || was_refused && reply == Value::Int(0);
+            assert!(is_done || reply.is_error(), "{words}: {reply:?}");
+            if !is_done {
+                println!("{words}: {reply:?}");
+            }
+            was_refused = true;
+            is_done
+        });
+    };
+    match delete {
+        "FLUSHALL" => insist(delete, Value::from("OK")),
+        _ => (0..count).for_each(|key| insist(&format!("DEL key:{key}"), Value::Int(1))),
+    }
+}
+
 #[test]
 fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted() {
     let Some((_dir, _disk, mut node)) = on_a_small_disk(disk_mb(), &[]) else {
@@ -344,16 +366,7 @@ fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted
         assert_eq!(node.terminate().code(), Some(0), "{}", node.log());
         node.serve();
         wire = node.wire();
-        match delete {
-            "FLUSHALL" => assert_eq!(wire.say("FLUSHALL"), Value::from("OK")),
-            _ => (0..written / 4).for_each(|key| {
-                assert_eq!(
-                    wire.call(&["DEL", &format!("key:{key}")]),
-                    Value::Int(1),
-                    "key:{key}"
-                )
-            }),
-        }
+        make_room(&mut wire, delete, written / 4);
         let began = Instant::now();
         sleep(Duration::from_secs(1));
         wait_until("writes are taken again", || {
@@ -401,16 +414,7 @@ fn three_full_disks_take_writes_again_after_some_was_deleted() {
     for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
         let written = write_until_full(&mut wire, 7 + round as u64);
         assert!(written > 100 * disk_mb(), "{written} keys of 4 KB");
-        match delete {
-            "FLUSHALL" => assert_eq!(wire.say("FLUSHALL"), Value::from("OK")),
-            _ => (0..written / 4).for_each(|key| {
-                assert_eq!(
-                    wire.call(&["DEL", &format!("key:{key}")]),
-                    Value::Int(1),
-                    "key:{key}"
-                )
-            }),
-        }
+        make_room(&mut wire, delete, written / 4);
         let began = Instant::now();
         wait_until("all nodes take writes again", || {
             cluster.nodes.iter().all(|node| takes_writes(node.port))
