@@ -96,10 +96,36 @@ pub fn hashtag(key: &[u8]) -> &[u8] {
 
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, nothing reflected.
 fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc, &byte| {
+    // Each step waits for the one before, and a command needs its key's slot several times: so four bytes at a time.
+    let (quads, rest) = bytes.as_chunks::<4>();
+    let crc = quads.iter().fold(0, |crc: u16, [a, b, c, d]| {
+        let ([high, low], [one, two, three]) = (crc.to_be_bytes(), &CRC16_AHEAD);
+        three[usize::from(high ^ a)]
+            ^ two[usize::from(low ^ b)]
+            ^ one[usize::from(*c)]
+            ^ CRC16[usize::from(*d)]
+    });
+    rest.iter().fold(crc, |crc, &byte| {
         (crc << 8) ^ CRC16[usize::from((crc >> 8) as u8 ^ byte)]
     })
 }
+
+/// The checksum of each byte when one, two or three zeros follow it.
+static CRC16_AHEAD: [[u16; 256]; 3] = {
+    let mut tables = [[0; 256]; 3];
+    let mut at = 0;
+    while at < 3 * 256 {
+        let (zeros, byte) = (at / 256, at % 256);
+        let crc = if zeros == 0 {
+            CRC16[byte]
+        } else {
+            tables[zeros - 1][byte]
+        };
+        tables[zeros][byte] = (crc << 8) ^ CRC16[(crc >> 8) as usize];
+        at += 1;
+    }
+    tables
+};
 
 const CRC16: [u16; 256] = crc16_table();
 
