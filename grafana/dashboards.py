@@ -132,6 +132,8 @@ INTERNALS = {
         graph("Time at a replica", "Time from the arrival of a change at another replica until that has stored it.", "s", *quantiles("redynamo_replica_duration_seconds")),
         graph("Who had a write when it was answered", "Acknowledgements that counted or came in time, by who gave them. Stand-ins only while owners are away.", "ops", ("{{by}}", "sum by (by) (rate(redynamo_acknowledgements_total{S}[R]))"), stacked=True),
         graph("Forwards", "Commands sent on to their coordinator, and those that had to be sent on twice.", "ops", ("forwarded", "sum(rate(redynamo_forwards_total{S}[R]))"), ("twice", "sum(rate(redynamo_second_hops_total{S}[R]))")),
+        graph("Reads under leases", "Quorum reads that their coordinator answered without asking a replica.", "ops", ("reads", "sum(rate(redynamo_leased_reads_total{S}[R]))")),
+        graph("Stream of changes", "Changes that replicas acknowledged, and the batches in which they came.", "ops", ("changes", "sum(rate(redynamo_stream_changes_total{S}[R]))"), ("batches", "sum(rate(redynamo_stream_batches_total{S}[R]))")),
         graph("Hedges", "Replicas asked in addition because another took long, and those that answered first.", "ops", ("asked", "sum(rate(redynamo_hedged_reads_total{S}[R]))"), ("won", "sum(rate(redynamo_hedges_won_total{S}[R]))")),
         graph("Changes of coordinator", "Terms claimed, writes that met a later coordinator, and conditional writes that met versions they had not seen.", "ops",
               ("terms claimed", "sum(rate(redynamo_terms_claimed_total{S}[R]))"), ("deposed", "sum(rate(redynamo_deposals_total{S}[R]))"), ("conflicts", "sum(rate(redynamo_conflicts_total{S}[R]))")),

@@ -59,6 +59,11 @@ impl Budget {
         self.used().saturating_add(bytes) <= self.limit.load(Ordering::Relaxed)
     }
 
+    /// Whether more than half of the limit is taken.
+    pub fn is_half_used(&self) -> bool {
+        self.used() > self.limit.load(Ordering::Relaxed) / 2
+    }
+
     /// Takes bytes, if there is room for them.
     pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         let mut share = self.force(0);

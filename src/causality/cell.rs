@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 
 use super::clock::{Clock, Known};
@@ -26,6 +26,17 @@ pub struct Version {
 }
 
 impl Version {
+    /// A copy whose value keeps no buffer alive that it came in. A large value is most of its buffer, and is not copied.
+    pub fn detached(&self) -> Version {
+        let mut version = self.clone();
+        if let Some(Text::Whole(bytes)) = version.payload.text_mut()
+            && bytes.len() < 64 << 10
+        {
+            *bytes = Bytes::copy_from_slice(bytes);
+        }
+        version
+    }
+
     fn put(&self, out: &mut impl BufMut) {
         self.dot.put(out);
         out.put_u64(self.stamp.0);
@@ -139,6 +150,13 @@ impl Cell {
     /// True when no version is left: to other replicas the row is not there.
     pub fn is_empty(&self) -> bool {
         self.versions.is_empty()
+    }
+
+    /// Prefetches the cell, which lies on several cache lines.
+    pub fn touch(&self) -> usize {
+        let first = self.versions.first();
+        let seen = first.map_or(0, |it| it.dot.counter as usize ^ it.payload.data_len());
+        seen ^ usize::from(self.summary.is_some())
     }
 
     /// True when the row need not be stored.

@@ -24,7 +24,8 @@ const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
 /// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 = FIRST_RELEASE | NAMED_ENDS | USERS | EXPORTS | TRANSFERS;
+pub const FEATURES: u64 =
+    FIRST_RELEASE | NAMED_ENDS | USERS | EXPORTS | TRANSFERS | STREAMS | LEASES;
 
 /// The bits of the first release (commit d12b6ca), which every peer has. That release tests for
 /// them, so they stay announced and their numbers reserved.
@@ -54,6 +55,12 @@ pub const EXPORTS: u64 = 1 << 9;
 
 /// It reads patches, fetches what is lent, and tells of its progress ([`crate::replication::transfer`]).
 pub const TRANSFERS: u64 = 1 << 10;
+
+/// It takes changes in batches ([`crate::replication::change_stream`]).
+pub const STREAMS: u64 = 1 << 11;
+
+/// It gives and heeds read leases ([`crate::replication::lease`]).
+pub const LEASES: u64 = 1 << 12;
 
 /// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
 /// the member's incarnation.

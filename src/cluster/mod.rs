@@ -16,8 +16,8 @@ pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, Subject};
 pub use member::{
-    Digest, EXPORTS, FEATURES, FIRST_RELEASE, IDEMPOTENT_WRITES, Member, MemberState, Membership,
-    NAMED_ENDS, OUTLOOKS, TOLD_OF_PASSED, TRANSFERS, USERS,
+    Digest, EXPORTS, FEATURES, FIRST_RELEASE, IDEMPOTENT_WRITES, LEASES, Member, MemberState,
+    Membership, NAMED_ENDS, OUTLOOKS, STREAMS, TOLD_OF_PASSED, TRANSFERS, USERS,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

@@ -101,7 +101,7 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
         (
             evicts,
             format!(
-                "maxmemory-policy {}: nothing is ever evicted here. maxmemory is the size of the cache; all keys stay on disk \
+                "maxmemory-policy {}: nothing is ever evicted here. maxmemory bounds the process; all keys stay on disk \
                  until they are deleted or expire, so give keys that may go a time to live",
                 text("maxmemory-policy")
             ),

@@ -54,8 +54,8 @@ pub enum Reload {
     Quorums,
     /// The set of strict databases.
     StrictDatabases,
-    /// The size of the row cache.
-    RowCache,
+    /// The shares of memory.
+    Memory,
     /// The threshold of `LATENCY`.
     LatencyMonitor,
     /// The sampling of traces.
@@ -350,6 +350,10 @@ const QUORUMS: &[Directive] = &[
         "Zones in which nodes must have a write before it is acknowledged, if a client asks for no other number; no more than \
          the key's own nodes stand in.",
     ),
+    ours("read-leases", SettingKind::Bool, "yes", Live).doc(
+        "A coordinator answers reads by itself while other nodes promise it to accept no other. When it fails, writes wait for up to \
+         250 ms, or a quarter of peer-timeout-ms if that is less.",
+    ),
     ours("database-quorum", SettingKind::Words(special::database_quorums), "", Live)
         .words_per_line(3)
         .reload(Reload::Quorums)
@@ -377,10 +381,11 @@ const DATA: &[Directive] = &[
     ours("disk-stall-timeout", int(0, INT), "30", Live)
         .doc("Seconds without progress of a write after which the disk is taken for broken. 0: never."),
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
-        .reload(Reload::RowCache)
-        .doc("Memory for the cache of rows; the data itself is on disk, never evicted. 0: chosen automatically."),
+        .reload(Reload::Memory)
+        .doc("Memory of the process, 128mb at least; the data is on disk, never evicted. 0: a quarter of what there is."),
     ours("max-in-flight", bytes(0, u64::MAX as i128), "0", Live)
-        .doc("Memory for requests and replies of 1 MB and more; what does not fit is refused. 0: 60 % of what there is."),
+        .doc("Memory for requests and replies of 1 MB and more; what does not fit is refused. 0: a quarter of maxmemory if that \
+              is set, else 60 % of what there is."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
 ];
 

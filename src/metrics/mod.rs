@@ -266,6 +266,9 @@ counts! {
     SLOT_REFRESHES = "redynamo_nudges_total", "Cluster clients told to ask for the slots anew, by one MOVED each.";
     TLS_HANDSHAKES_FAILED = "redynamo_tls_handshakes_failed_total", "Connections that were refused for their TLS, or for the lack of it.";
     PUBLISHED = "redynamo_published_total", "Messages published at this node, keyspace events among them.";
+    LEASED_READS = "redynamo_leased_reads_total", "Quorum reads that their coordinator answered under leases, without asking a replica.";
+    STREAM_BATCHES = "redynamo_stream_batches_total", "Batches of changes that replicas acknowledged.";
+    STREAM_CHANGES = "redynamo_stream_changes_total", "Changes in the batches that replicas acknowledged.";
     HEDGED_READS = "redynamo_hedged_reads_total", "Replicas asked in addition because another took long.";
     HEDGES_WON = "redynamo_hedges_won_total", "Replicas asked in addition that answered while the slow one had not.";
     READ_QUORUM_FAILURES = "redynamo_read_quorum_failures_total", "Reads refused because too few replicas answered.";

@@ -16,12 +16,13 @@ use super::backup::read_frame;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
+use crate::cluster::Digest;
 use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
 use crate::model::Fault;
-use crate::peer::{FeedStep, IdempotencyId, Request, Response};
+use crate::peer::{FeedStep, IdempotencyId, Leased, Request, Response};
 use crate::replica::{Described, LeafHashes, rows_said};
 use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
@@ -65,6 +66,7 @@ impl Node {
                 health,
                 sees_you,
                 outlook,
+                leases,
             } => {
                 self.liveness
                     .detector()
@@ -83,7 +85,7 @@ impl Node {
                     self.env.spawn(Box::pin(self.gossip.clone().ping(from)));
                 }
                 self.members.refresh(false);
-                now(self.pong(tells))
+                now(self.pong(tells, self.give_leases(from, &digest, &leases)))
             }
             Request::Members(theirs) => {
                 self.members.learn(&theirs);
@@ -121,6 +123,8 @@ impl Node {
                 self.answer_late(answer)
             }
             Request::Apply { .. } | Request::Keep { .. } => self.receive(from, request),
+            Request::Changes(batch) => self.receive_batch(from, &batch),
+            Request::Delayed(number) => self.answer_delayed(number),
             Request::Lent { loan, region, keys } => self.answer_lent(from, (loan, region, keys)),
             Request::Read(number, range) => {
                 let transfers = self.coordinator.transfers.clone();
@@ -311,7 +315,7 @@ impl Node {
     /// by its own view.
     fn answer_removed(&self, request: &Request) -> Option<Response> {
         match request {
-            Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some())),
+            Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some(), None)),
             Request::Members(_) => Some(Response::Members(self.members.membership())),
             Request::Execute { .. }
             | Request::Scan { .. }
@@ -350,14 +354,26 @@ impl Node {
     }
 
     /// The answer to a ping; with this node's outlook if the peer `can` read that.
-    fn pong(&self, can: bool) -> Response {
+    fn pong(&self, can: bool, leased: Option<Leased>) -> Response {
         let outlook = can.then(|| self.gossip.outlook());
         Response::Pong {
             digest: self.members.digest(),
             health: self.health(),
             now_ms: self.env.now_ms(),
             outlook,
+            leased,
         }
+    }
+
+    /// Gives read leases to a peer that knows the same members, in the same lives, and the same layouts.
+    fn give_leases(
+        &self,
+        holder: NodeId,
+        theirs: &Digest,
+        terms: &[(Partition, Term)],
+    ) -> Option<Leased> {
+        let gives = !terms.is_empty() && self.health().votes && *theirs == self.members.digest();
+        gives.then(|| self.coordinator.given_leases.give(holder, terms))
     }
 
     /// Whether what was asked may not be begun any more: it waited in a buffer, or this process
@@ -411,7 +427,7 @@ impl Node {
                     .answer(from, coordinator.committed(finished, ticket).await)
             }
             .boxed(),
-            Started::Later(later) => {
+            Started::Later(later) | Started::Replicating(later) => {
                 let began = Instant::now();
                 async move {
                     let finished = later.await;
@@ -423,14 +439,27 @@ impl Node {
         }
     }
 
-    /// Grants terms unless later ones are known. A node that may have forgotten a grant, or what
+    /// Grants terms unless later ones are known, once no read lease forbids it. A node that may have forgotten a grant, or what
     /// was acknowledged, grants nothing that counts.
     fn grant(&self, claims: &[(Partition, Term)]) -> Answer {
         match self.replica().terms().grant(claims) {
             Ok((_, ticket)) if self.replica().identity().is_amnesiac() => {
                 self.stored(ticket, Response::NonVoting)
             }
-            Ok((terms, ticket)) => self.stored(ticket, Response::Terms(terms)),
+            Ok((terms, ticket)) => {
+                let leases = self.coordinator.given_leases.clone();
+                let mut forbidden = terms.clone();
+                forbidden.retain(|(partition, term)| leases.forbids(*partition, *term));
+                let granted = self.stored(ticket, Response::Terms(terms));
+                if forbidden.is_empty() {
+                    return granted;
+                }
+                async move {
+                    leases.outlast(&forbidden).await;
+                    granted.await
+                }
+                .boxed()
+            }
             Err(fault) => now(refused(fault)),
         }
     }

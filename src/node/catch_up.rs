@@ -465,7 +465,9 @@ impl CatchUp {
     }
 
     fn become_ready(self: &Arc<Self>) {
-        let is_whole = self.trusts_itself() && self.partitions_to_catch_up().0.is_empty();
+        let is_whole = self.trusts_itself()
+            && self.partitions_to_catch_up().0.is_empty()
+            && !self.core.coordinator.given_leases.may_have_forgotten();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node holds what it should and coordinates its partitions");
             // Tell the previous coordinator before claiming terms: two nodes that both act as

@@ -12,19 +12,36 @@ use tokio::time::Instant;
 
 use super::Node;
 use super::answer::{Answer, now, refused, stranger};
-use crate::base::id::{NodeId, Region};
+use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::causality::text::LargeText;
 use crate::causality::{Dot, RowChange, Text};
 use crate::metrics;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{Request, Response};
-use crate::replica::Applied;
 use crate::replication::repair::sync::SyncError;
+use crate::storage::Ticket;
 
 /// Most requests that wait in lines. Further deltas are refused, and syncs make up for them.
 pub(super) const MOST_IN_LINE: usize = 65_536;
 /// For so many of its rows a delta stands in line, beside those with large values.
 const ROWS_IN_LINE: usize = 256;
+
+/// A delta that is applied, and what its answer waits for.
+pub(super) struct Unanswered {
+    pub response: Response,
+    pub ticket: Ticket,
+    region: Region,
+    /// Rows of which an earlier change did not arrive.
+    missing: Vec<Bytes>,
+    /// Its term, if a read lease forbids to acknowledge it yet.
+    forbidden: Option<Term>,
+}
+
+impl Unanswered {
+    pub fn needs_only_its_commit(&self) -> bool {
+        self.missing.is_empty() && self.forbidden.is_none()
+    }
+}
 
 impl Node {
     /// Answers [`Request::Apply`] and [`Request::Keep`].
@@ -125,10 +142,17 @@ impl Node {
         Ok(())
     }
 
+    fn take_in(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<Answer, Fault> {
+        let began = Instant::now();
+        let applied = self.apply_delta(request, self.env.now_ms())?;
+        let note = move |_: &Response| metrics::REPLICA_DURATION.note(0, began.elapsed());
+        Ok(self.acknowledge(from, applied).inspect(note).boxed())
+    }
+
     /// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away. If its coordinator was
     /// deposed or had not seen all versions, the answer reports that instead of a plain acknowledgement.
-    fn take_in(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<Answer, Fault> {
-        let (began, now_ms, replica) = (Instant::now(), self.env.now_ms(), self.replica());
+    pub(super) fn apply_delta(&self, request: &Request, now_ms: u64) -> Result<Unanswered, Fault> {
+        let replica = self.replica();
         let (delta, applied, term, exact) = match request {
             Request::Apply {
                 delta,
@@ -151,63 +175,61 @@ impl Node {
                 None,
                 false,
             ),
-            _ => return Ok(now(Response::Refused("that is no delta".into()))),
+            _ => return Err(Fault::Store("that is no delta".into())),
         };
-        self.coordinator
+        let (coordinator, region) = (&self.coordinator, delta.region);
+        coordinator
             .idempotent_writes
             .note(delta.answered.as_deref());
-        let Some(term) = term else {
-            return Ok(self.applied((from, delta), applied, None, began));
-        };
-        if exact {
-            self.coordinator.note_written(delta, term);
+        if let Some(term) = term.filter(|_| exact) {
+            coordinator.note_written(delta, term);
         }
-        // After it was applied: a coordinator that is granted a later term from now on will read
-        // it.
-        let known = replica.terms().latest(delta.region.partition);
-        if term > known {
-            // The coordinator has stored its term, and will send it again if storing fails here.
-            let _ = replica.terms().adopt(delta.region.partition, term);
-        }
-        let deposed = (term < known).then_some(Response::Deposed(known));
-        Ok(self.applied((from, delta), applied, deposed, began))
+        let later = term.and_then(|term| self.later_than(region.partition, term));
+        let is_leased = |term: &Term| coordinator.given_leases.forbids(region.partition, *term);
+        Ok(Unanswered {
+            response: match later {
+                Some(later) => Response::Deposed(later),
+                None if applied.conflict => Response::Conflict,
+                None if replica.identity().is_amnesiac() => Response::NonVoting,
+                None => Response::Done,
+            },
+            ticket: applied.ticket,
+            region,
+            missing: self.missed_updates.note(delta, applied.missed_updates),
+            forbidden: term.filter(|_| later.is_none()).filter(is_leased),
+        })
     }
 
-    /// Acknowledges a delta once it is stored, and whatever it shows to be missing was fetched from the sender.
-    fn applied(
-        self: &Arc<Self>,
-        (from, delta): (NodeId, &Delta),
-        applied: Applied,
-        deposed: Option<Response>,
-        began: Instant,
-    ) -> Answer {
-        let region = delta.region;
-        let missing = self.missed_updates.note(delta, applied.missed_updates);
-        let done = match deposed {
-            Some(deposed) => deposed,
-            None if applied.conflict => Response::Conflict,
-            None if self.replica().identity().is_amnesiac() => Response::NonVoting,
-            None => Response::Done,
-        };
+    /// Adopts the term of a delta, or answers a later one. Call it after the delta was applied: a coordinator that is
+    /// granted a later term from then on will read it.
+    fn later_than(&self, partition: Partition, term: Term) -> Option<Term> {
+        let known = self.replica().terms().latest(partition);
+        if term > known {
+            // The coordinator has stored its term, and will send it again if storing fails here.
+            let _ = self.replica().terms().adopt(partition, term);
+        }
+        (term < known).then_some(known)
+    }
+
+    /// Acknowledges a delta once it is stored, whatever it shows to be missing was fetched from the sender, and no other
+    /// node reads under a lease.
+    pub(super) fn acknowledge(self: &Arc<Self>, from: NodeId, applied: Unanswered) -> Answer {
+        if applied.needs_only_its_commit() {
+            return self.stored(applied.ticket, applied.response);
+        }
         let this = self.clone();
-        let stored = if missing.is_empty() {
-            self.stored(applied.ticket, done)
-        } else {
-            async move {
-                let is_whole = this.clone().fill(from, region, missing).await;
-                let done = if is_whole || !matches!(done, Response::Done) {
-                    done
-                } else {
-                    Response::NonVoting
-                };
-                this.stored(this.replica().submitted(region), done).await
-            }
-            .boxed()
-        };
         async move {
-            let done = stored.await;
-            metrics::REPLICA_DURATION.note(0, began.elapsed());
-            done
+            let region = applied.region;
+            let is_whole = this.clone().fill(from, region, applied.missing).await;
+            if let Some(term) = applied.forbidden {
+                let leases = &this.coordinator.given_leases;
+                leases.outlast(&[(region.partition, term)]).await;
+            }
+            let done = match applied.response {
+                Response::Done if !is_whole => Response::NonVoting,
+                done => done,
+            };
+            this.stored(this.replica().submitted(region), done).await
         }
         .boxed()
     }

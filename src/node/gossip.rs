@@ -66,6 +66,25 @@ impl Gossip {
         }
     }
 
+    /// Pings out of turn, when reads need their leases renewed.
+    pub(super) async fn lease_loop(self: Arc<Self>) {
+        let leases = &self.core.coordinator.leases;
+        while !self.core.is_stopping() {
+            let urged = timeout(self.core.options.failure_timeout, leases.until_urged());
+            if urged.await.is_ok() {
+                self.ping_lessors();
+            }
+        }
+    }
+
+    fn ping_lessors(self: &Arc<Self>) {
+        for peer in self.core.others_live(self.core.me) {
+            if !self.core.coordinator.leases.request(peer).terms.is_empty() {
+                self.core.env.spawn(Box::pin(self.clone().ping(peer)));
+            }
+        }
+    }
+
     /// Asks every member how it is, once, and waits for those that answer: with the question goes how this node is.
     pub async fn ping_all(self: &Arc<Self>) {
         self.members.refresh(false);
@@ -78,8 +97,9 @@ impl Gossip {
         .await;
     }
 
-    /// Asks a member how it is.
+    /// Asks a member how it is, and for read leases.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
+        let leases = self.core.coordinator.leases.request(peer);
         let digest = self.members.digest();
         let outlook = Some(self.outlook());
         let request = Request::Ping {
@@ -87,6 +107,7 @@ impl Gossip {
             health: self.core.health(),
             sees_you: self.liveness.is_live(peer),
             outlook,
+            leases: leases.terms.clone(),
         };
         let asked_ms = self.core.env.now_ms();
         match timeout(
@@ -100,7 +121,9 @@ impl Gossip {
                 health,
                 now_ms,
                 outlook,
+                leased,
             })) => {
+                leased.inspect(|leased| self.core.coordinator.leases.take(&leases, leased));
                 self.liveness
                     .detector()
                     .answered(peer, self.liveness.now(), health);

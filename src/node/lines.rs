@@ -24,11 +24,7 @@ impl Node {
     /// Does what `from` asks, and answers.
     pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
         let lines = &self.coordinator.transfers.lines;
-        let is_long = is_long(&request);
-        let keys = || request.keys().unwrap_or_else(KeySet::all);
-        let waits = |region: &Region| {
-            is_long || lines.has_waiting(*region, keys) || self.replica().is_held(*region, &keys)
-        };
+        let waits = |region: &Region| self.has_to_wait(&request, *region);
         let Some(region) = request.region().filter(waits) else {
             return self.answer_now(from, request);
         };
@@ -38,6 +34,14 @@ impl Node {
         let turn = lines.enter_region(region, &request.keys().unwrap_or_default());
         let this = self.clone();
         async move { this.answer_in_turn(from, request, region, turn).await }.boxed()
+    }
+
+    /// Whether a request has to join the line of its region.
+    pub(super) fn has_to_wait(&self, request: &Request, region: Region) -> bool {
+        let keys = || request.keys().unwrap_or_else(KeySet::all);
+        is_long(request)
+            || self.coordinator.transfers.lines.has_waiting(region, keys)
+            || self.replica().is_held(region, &keys)
     }
 
     /// Fetches a large request, and answers it.

@@ -425,6 +425,7 @@ impl Members {
             .keys()
             .any(|id| serves(&old, id) && !serves(&view, id));
         self.revoke_authority(&old, &view);
+        self.core.coordinator.leases.follow(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.core.coordinator.swap(view);
         if is_missed {
@@ -565,7 +566,8 @@ impl Members {
     pub(super) fn past_is_over(&self) -> bool {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
-        past.is_empty()
+        // The holder of a lease may have been removed, and not know of the change.
+        past.is_empty() && !self.core.coordinator.given_leases.any_lasts()
     }
 
     /// Locks the membership. After a change the caller must `keep` it, unlock, and `refresh`.

@@ -5,6 +5,7 @@
 
 mod answer;
 mod backup;
+mod batches;
 mod catch_up;
 mod current;
 mod deltas;
@@ -38,6 +39,7 @@ pub use self::membership::{MEMBERSHIP_KEY, Members, Reception};
 pub use self::shared::NodeCore;
 pub use self::watch::Liveness;
 
+use self::batches::DelayedAnswers;
 use self::missed_updates::MissedUpdates;
 pub use self::verify::{SyncSchedule, SyncStatus, Unverified};
 use self::watch::{Watch, Watched};
@@ -117,6 +119,7 @@ pub struct Node {
     /// Small periodic jobs.
     pub chores: Arc<Chores>,
     missed_updates: MissedUpdates,
+    delayed: DelayedAnswers,
     described_by: OnceLock<Weak<dyn Describes>>,
 }
 
@@ -199,6 +202,7 @@ impl Node {
             backups: Backups::new(&core, &members, &handoff),
             chores: Chores::new(&core),
             missed_updates: MissedUpdates::new(),
+            delayed: DelayedAnswers::default(),
             described_by: OnceLock::new(),
             core,
             liveness,
@@ -213,6 +217,7 @@ impl Node {
     pub fn start(self: &Arc<Self>) {
         self.spawn(self.chores.clone().throttle_loop());
         self.spawn(self.gossip.clone().ping_loop());
+        self.spawn(self.gossip.clone().lease_loop());
         self.spawn(self.catch_up.clone().catch_up_loop());
         self.spawn(self.sync_schedule.clone().sync_loop());
         self.spawn(self.layout.clone().layout_loop());

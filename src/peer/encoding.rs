@@ -5,12 +5,13 @@ mod response;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::awaited::Awaited;
+use super::batch::{APPLY, Acknowledgement, ChangeBatch};
 use super::export::FeedStep;
 use super::idempotency::{put_idempotency_id, read_idempotency_id};
 use super::key_ranges::{
     put_described, put_found, put_held, read_described, read_found, read_held,
 };
-use super::message::{Request, Response};
+use super::message::{Leased, Request, Response};
 use super::news::{put_listening, put_news, read_listening, read_news};
 use super::parts::{
     put_all, put_delta, put_option, put_quorum, put_snapshot, put_term, put_terms, read_all,
@@ -24,7 +25,7 @@ use crate::causality::cell::{Cell, RowAnswer, RowChange};
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
-use crate::cluster::{Digest, Health, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
+use crate::cluster::{Digest, Health, LEASES, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
 use crate::commands::acl::UserRecord;
 use crate::model::KeySet;
 use crate::model::delta::{put_region, read_region};
@@ -44,6 +45,7 @@ impl Request {
                 health,
                 sees_you,
                 outlook,
+                leases,
             } => {
                 out.put_u8(1);
                 digest.put(out);
@@ -53,6 +55,9 @@ impl Request {
                     .iter()
                     .filter(|_| features & OUTLOOKS != 0)
                     .for_each(|outlook| outlook.put(out));
+                if outlook.is_some() && features & LEASES != 0 && !leases.is_empty() {
+                    put_terms(out, leases);
+                }
             }
             Request::Members(members) => {
                 out.put_u8(2);
@@ -76,10 +81,18 @@ impl Request {
                 exact,
             } => {
                 let exact = *exact && features & OUTLOOKS != 0;
-                out.put_u8(4);
+                out.put_u8(APPLY);
                 put_option(out, term.as_ref(), put_term);
                 out.put_u8(u8::from(*conditional) | u8::from(exact) << 1);
                 put_delta(delta, features, out);
+            }
+            Request::Changes(batch) => {
+                out.put_u8(54);
+                put_bytes(out, &batch.0);
+            }
+            Request::Delayed(number) => {
+                out.put_u8(55);
+                out.put_u64(*number);
             }
             Request::Row { region, row, dots } => {
                 out.put_u8(5);
@@ -285,7 +298,8 @@ impl Request {
                 digest: Digest::read(reader)?,
                 health: Health::read(reader)?,
                 sees_you: reader.u8()? != 0,
-                outlook: read_outlook(reader)?,
+                outlook: read_last(reader, Outlook::read)?,
+                leases: read_last(reader, |it| read_all(it, read_claim))?.unwrap_or_default(),
             },
             2 => Request::Members(Membership::read(reader)?),
             number @ (3 | 43) => Request::Execute {
@@ -296,7 +310,7 @@ impl Request {
                 args: read_all(reader, Reader::bytes)?,
                 idempotency_id: read_idempotency_id(reader)?,
             },
-            4 => {
+            APPLY => {
                 let term = read_option(reader, read_term)?;
                 let how = reader.u8()?;
                 let conditional = how & 1 != 0;
@@ -308,6 +322,8 @@ impl Request {
                     exact,
                 }
             }
+            54 => Request::Changes(ChangeBatch(reader.bytes()?)),
+            55 => Request::Delayed(reader.u64()?),
             46 => Request::Written {
                 region: read_region(reader)?,
                 dots: read_dots(reader)?,
@@ -467,13 +483,9 @@ fn read_place(reader: &mut Reader) -> Decoded<FramePosition> {
     })
 }
 
-/// Comes last in its message, if at all.
-fn read_outlook(reader: &mut Reader) -> Decoded<Option<Outlook>> {
-    if reader.remaining() == 0 {
-        Ok(None)
-    } else {
-        Outlook::read(reader).map(Some)
-    }
+/// Reads what comes last in its message, if at all.
+fn read_last<T>(reader: &mut Reader, read: fn(&mut Reader) -> Decoded<T>) -> Decoded<Option<T>> {
+    (reader.remaining() > 0).then(|| read(reader)).transpose()
 }
 
 #[cfg(test)]

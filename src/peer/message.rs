@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::awaited::Awaited;
+use super::batch::{Acknowledgement, ChangeBatch};
 use super::export::FeedStep;
 use super::idempotency::IdempotencyId;
 use super::scripts::FailoverUpdate;
@@ -39,6 +40,8 @@ pub enum Request {
         sees_you: bool,
         /// What it sees; nothing from a program that does not say, and is not told.
         outlook: Option<Outlook>,
+        /// Give me read leases under these terms.
+        leases: Vec<(Partition, Term)>,
     },
     /// These are the members I know.
     Members(Membership),
@@ -72,6 +75,10 @@ pub enum Request {
         /// It was made, or stands, under the term as a strict write.
         exact: bool,
     },
+    /// The next changes of my stream.
+    Changes(ChangeBatch),
+    /// What became of the change that you have delayed under this number?
+    Delayed(u64),
     /// Under which terms were these written, as far as you were told?
     Written {
         /// Where.
@@ -240,6 +247,15 @@ pub enum Request {
     },
 }
 
+/// Read leases that an owner has given.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leased {
+    /// How long they last from when they were given.
+    pub ms: u64,
+    /// What they are on.
+    pub partitions: Vec<Partition>,
+}
+
 /// What is answered.
 #[derive(Debug, Clone)]
 pub enum Response {
@@ -253,6 +269,8 @@ pub enum Response {
         now_ms: u64,
         /// What it sees, if the asking peer can be told.
         outlook: Option<Outlook>,
+        /// The read leases that it gives, if it was asked for any.
+        leased: Option<Leased>,
     },
     /// The members that I know now.
     Members(Membership),
@@ -285,6 +303,8 @@ pub enum Response {
     Bytes(Bytes),
     /// Done, and stored.
     Done,
+    /// What became of a batch of changes.
+    UpTo(Acknowledgement),
     /// Done, and stored, by a node that counts in no quorum for now; or not answered for that reason.
     NonVoting,
     /// Done, and stored, but a later term is known.

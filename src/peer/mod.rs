@@ -7,6 +7,7 @@
 //! and `tests/cluster/upgrade.rs` plays both neighbouring versions.
 
 mod awaited;
+mod batch;
 mod encoding;
 mod export;
 pub mod frame;
@@ -20,7 +21,8 @@ mod scripts;
 mod weight;
 
 pub use awaited::Awaited;
+pub use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
 pub use export::{FeedPlan, FeedStep};
 pub use idempotency::IdempotencyId;
-pub use message::{Request, Response};
+pub use message::{Leased, Request, Response};
 pub use scripts::{FailoverLog, FailoverUpdate};

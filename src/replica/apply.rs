@@ -627,7 +627,7 @@ fn changed_by(
         if !known.clears(version.dot) {
             after
                 .get_or_insert_with(|| before.clone())
-                .insert(version.clone());
+                .insert(version.detached());
         }
         gained.push(version.dot);
     }

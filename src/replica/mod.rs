@@ -251,6 +251,11 @@ impl Replica {
         self.row_cache.misses()
     }
 
+    /// How many bytes of rows may be kept in memory.
+    pub fn cache_capacity(&self) -> u64 {
+        self.row_cache.capacity()
+    }
+
     /// Changes how many bytes of rows may be kept in memory.
     pub fn set_cache_bytes(&self, bytes: u64) {
         self.row_cache.resize(bytes);

@@ -17,7 +17,7 @@ pub struct Load {
     commands: AtomicUsize,
     bytes: AtomicUsize,
     most_commands: usize,
-    most_bytes: usize,
+    most_bytes: AtomicUsize,
 }
 
 /// An admitted command. It counts until this is dropped.
@@ -36,8 +36,13 @@ impl Load {
             commands: zero(),
             bytes: zero(),
             most_commands,
-            most_bytes,
+            most_bytes: most_bytes.into(),
         })
+    }
+
+    /// Changes the limit of bytes. What is under way stays.
+    pub(super) fn set_most_bytes(&self, bytes: usize) {
+        self.most_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Lets a command in, unless there are too many. One that is larger than all that may wait is let in alone.
@@ -45,7 +50,8 @@ impl Load {
         let commands = self.commands.load(Ordering::Relaxed);
         let waiting = self.bytes.load(Ordering::Relaxed);
         if commands >= self.most_commands
-            || (waiting > 0 && waiting.saturating_add(bytes) > self.most_bytes)
+            || (waiting > 0
+                && waiting.saturating_add(bytes) > self.most_bytes.load(Ordering::Relaxed))
         {
             return None;
         }

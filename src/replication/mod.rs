@@ -16,9 +16,11 @@
 
 pub mod access;
 pub mod blocking;
+mod change_stream;
 mod clears;
 pub mod export;
 mod large;
+pub mod lease;
 pub mod load;
 pub mod long;
 mod lost_copies;
@@ -50,6 +52,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 
 use self::blocking::waiting::Waiters;
+use self::lease::{GivenLeases, HeldLeases};
 use self::long::LongReplies;
 use self::peer_latency::PeerLatencies;
 use self::pubsub::events::Notified;
@@ -74,6 +77,7 @@ use crate::resp::Arguments;
 use crate::resp::Reply;
 use crate::storage::Ticket;
 
+use self::change_stream::ChangeStreams;
 pub use self::large::MANY_ARGUMENTS;
 use self::load::Load;
 pub use self::quorum::{Need, Quorums};
@@ -102,6 +106,8 @@ pub struct Task {
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
     pub until_ms: Option<u64>,
+    /// Its client's next command on the key is not to wait for its reply: see [`Started::Replicating`].
+    pub is_followed: bool,
 }
 
 impl Task {
@@ -115,6 +121,7 @@ impl Task {
             hops: 0,
             idempotency_id: None,
             until_ms: None,
+            is_followed: false,
         }
     }
 }
@@ -139,6 +146,9 @@ pub enum Started {
     Committed(Finished, Ticket),
     /// The command waits for other nodes.
     Later(BoxFuture<'static, Finished>),
+    /// A write that [is followed](Task::is_followed) has taken effect here, and will not be evaluated again. It waits for
+    /// its replicas.
+    Replicating(BoxFuture<'static, Finished>),
 }
 
 /// Routes, reads and writes commands. It dereferences to the core that it shares with its parts.
@@ -147,7 +157,8 @@ pub struct Coordinator {
     /// Notified when slots move to other nodes.
     pub slots_moved: Arc<Notify>,
     /// How fast peers answer.
-    pub peer_latencies: PeerLatencies,
+    pub peer_latencies: Arc<PeerLatencies>,
+    streams: Arc<ChangeStreams>,
     /// The peers' monotonic clocks.
     pub uptimes: Uptimes,
     lost_copies: lost_copies::LostCopies,
@@ -175,6 +186,10 @@ pub struct Coordinator {
     pub failover_logs: Arc<FailoverLogs>,
     /// The terms under which this node coordinates.
     pub terms: Arc<HeldTerms>,
+    /// The read leases that it holds.
+    pub leases: Arc<HeldLeases>,
+    /// The read leases that it has given.
+    pub given_leases: Arc<GivenLeases>,
     /// Lends and fetches what is large.
     pub transfers: Arc<Transfers>,
     /// Pulls from other replicas.
@@ -206,13 +221,20 @@ impl Coordinator {
     ) -> Self {
         let scripts = Scripts::default();
         replica.set_busy(scripts.running.busy());
+        let peer_latencies = Arc::new(PeerLatencies::new(timeout));
+        let committer = replica.committer().clone();
+        let streams = ChangeStreams::new(env, committer, peer_latencies.clone(), timeout);
+        let env = streams.clone();
         let core = CoordinatorCore::new(env, replica, view, quorums, databases, timeout);
-        let terms = HeldTerms::new(&core);
+        let given_leases = GivenLeases::new(&core);
+        let terms = HeldTerms::new(&core, &given_leases);
+        let leases = HeldLeases::new(&core, &terms);
         let transfers = Transfers::new(&core);
         Coordinator {
             written: write::strict::Written::new(&core.replica),
             slots_moved: Arc::default(),
-            peer_latencies: PeerLatencies::new(timeout),
+            peer_latencies,
+            streams,
             uptimes: Uptimes::default(),
             lost_copies: lost_copies::LostCopies::default(),
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
@@ -228,11 +250,19 @@ impl Coordinator {
             idempotent_writes: IdempotentWrites::new(&core),
             feeds: export::Feeds::default(),
             failover_logs: FailoverLogs::new(&core),
-            syncs: Syncs::new(&core, &terms, &transfers),
+            syncs: Syncs::new(&core, &terms, &leases, &transfers),
+            leases,
+            given_leases,
             transfers,
             terms,
             core,
         }
+    }
+
+    /// Lowers the bytes of the commands under way, and of the deltas that are replicated behind their replies.
+    pub fn limit_queues(&self, under_way: usize, behind: usize) {
+        self.load.set_most_bytes(under_way.min(MAX_BYTES_UNDER_WAY));
+        self.behind.set_most_bytes(behind.min(MAX_BYTES_BEHIND));
     }
 
     /// The deadline, on the clock of `node`, for starting a request that this node awaits for

@@ -5,6 +5,8 @@
 //! its digest; the answer says what is missing here, what of it is gone, and what the peer has not
 //! seen. A replica that is slow is not waited for: the next replica is asked as well.
 //!
+//! A coordinator that holds [leases](super::lease) asks nobody.
+//!
 //! The answer for a head row includes the digest of the key's elements. If that differs, they are compared by range
 //! digests and merged, without joining clocks.
 
@@ -132,6 +134,11 @@ impl Coordinator {
             return self.read_alone(view, region, &task, command);
         }
         let need = self.quorums.read(&task, view.ring.owner_count(region));
+        if self.leases.cover_read(view, region, need.replicas)
+            && let Some(finished) = self.read_leased(region, &task, command, need)
+        {
+            return Started::Done(finished);
+        }
         let (here, asking) = self.to_read(view, region, need);
         if asking.others == 0 {
             return self.read_alone(view, region, &task, command);
@@ -180,6 +187,28 @@ impl Coordinator {
             let heard = here.into_iter().chain(heard);
             this.reported(finished, region, need.replicas, heard)
         }))
+    }
+
+    /// Reads under leases, unless this node turns out to have lost something.
+    #[inline]
+    fn read_leased(
+        &self,
+        region: Region,
+        task: &Task,
+        command: ReadCommand,
+        need: Need,
+    ) -> Option<Finished> {
+        let finished = self.read_here(region, task, command, &Vetted::default())?;
+        if self.replica.intake().check_sound().is_err() || !self.may_give_dots() {
+            return None;
+        }
+        metrics::LEASED_READS.increment();
+        trace::note(Step::Leased);
+        Some(if task.quorum.report {
+            self.reported_leased(finished, region, need.replicas)
+        } else {
+            finished
+        })
     }
 
     /// Reads where this node is the whole quorum.

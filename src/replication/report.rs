@@ -18,6 +18,23 @@ impl Coordinator {
         name.unwrap_or_else(|| node.to_string())
     }
 
+    /// Reports a read under leases: their lessors count as having answered.
+    pub(super) fn reported_leased(
+        &self,
+        finished: Finished,
+        region: Region,
+        needed: usize,
+    ) -> Finished {
+        let mut nodes = vec![self.view.load().me];
+        nodes.extend(self.leases.lessors(region));
+        nodes.truncate(needed);
+        let mut finished = self.reported(finished, region, needed, nodes);
+        if let Reply::Map(pairs) = &mut finished.reply {
+            pairs.push((Reply::bulk("leased"), Reply::Int(1)));
+        }
+        finished
+    }
+
     /// The reply, as a map that also says which replicas answered: those that have a write, or were read. An error stays
     /// what it is.
     pub(super) fn reported(

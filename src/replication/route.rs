@@ -80,7 +80,7 @@ impl Coordinator {
         let finished = match self.start(task) {
             Started::Done(finished) => finished,
             Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
-            Started::Later(later) => later.await,
+            Started::Later(later) | Started::Replicating(later) => later.await,
         };
         self.note(began.elapsed(), &finished.reply);
         finished

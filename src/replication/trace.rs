@@ -67,6 +67,8 @@ pub(super) enum Step {
     Claims(Partition),
     /// It asks another replica for the rows.
     Asks(NodeId),
+    /// It asks nobody, since it holds leases.
+    Leased,
     /// That one took long: the next is asked as well.
     Hedges,
     /// Another replica has answered.
@@ -130,7 +132,7 @@ impl Trace {
     /// Starts a command under this trace, which follows it to its end.
     pub fn around<T>(&self, start: impl FnOnce() -> (Started, T)) -> (Started, T) {
         match TRACE.sync_scope(self.clone(), start) {
-            (Started::Later(later), more) => (
+            (Started::Later(later) | Started::Replicating(later), more) => (
                 Started::Later(Box::pin(TRACE.scope(self.clone(), later))),
                 more,
             ),
@@ -162,7 +164,7 @@ impl Coordinator {
                 trace.add(Step::Stored);
                 finished
             }
-            Started::Later(later) => later.await,
+            Started::Later(later) | Started::Replicating(later) => later.await,
         };
         (finished, self.steps_of(trace))
     }
@@ -248,6 +250,7 @@ impl Coordinator {
                 format!("claims partition {} and hears the others", partition.0)
             }
             Step::Asks(node) => format!("asks {}", name(node)),
+            Step::Leased => "holds leases, and asks nobody".to_owned(),
             Step::Hedges => "has waited long enough and asks one more".to_owned(),
             Step::Heard(node) => format!("{} has answered", name(node)),
             Step::Repairs(node) => format!("repairs what differed from {}", name(node)),

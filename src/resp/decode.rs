@@ -200,10 +200,7 @@ impl Decoder {
         if let Some(error) = self.failed {
             return Err(error);
         }
-        if self.missing == 0
-            && !self.counting.is_refused()
-            && let Some(arguments) = self.whole(buffer)
-        {
+        if let Some(arguments) = self.decode_ordinary(buffer) {
             return Ok(Some(arguments));
         }
         self.advance(buffer).inspect_err(|&error| match error {
@@ -212,10 +209,13 @@ impl Decoder {
         })
     }
 
-    /// The next request if it is all there and ordinary. Everything else, and every error, is for [`Decoder::advance`],
-    /// which alone would do, only slower.
+    /// The next request if it is all there and ordinary. Everything else, and every error, is left for
+    /// [`Decoder::decode`], whose other path alone would do, only slower.
     #[inline]
-    fn whole(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
+    pub fn decode_ordinary(&mut self, buffer: &mut BytesMut) -> Option<Arguments> {
+        if self.missing > 0 || self.failed.is_some() || self.counting.is_refused() {
+            return None;
+        }
         let mut spans = [(0, 0); ORDINARY_ARGUMENTS];
         let (spans, len) = self.ordinary(buffer, &mut spans)?;
         self.searched = 0;

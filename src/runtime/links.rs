@@ -16,6 +16,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf};
 use tokio::sync::{Notify, oneshot};
+use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, Welcome, abandon, dial};
@@ -58,9 +59,10 @@ type Trusted = (Stream, Protection);
 type Answer = Result<Response, CallError>;
 
 /// All links that this node dialled.
-#[derive(Default)]
 pub struct Links {
     links: DashMap<NodeId, Arc<Link>>,
+    /// Most bytes of requests that may wait for one peer.
+    most_waiting: usize,
 }
 
 /// A link to one peer.
@@ -81,6 +83,8 @@ struct LinkState {
     /// The features that both nodes have.
     features: u64,
     out: Outbox,
+    /// Whether a batch of changes is among what waits.
+    has_batch: bool,
     last_id: u64,
     /// The last request that was taken out of the buffer to be written.
     last_taken: u64,
@@ -94,12 +98,20 @@ struct LinkState {
 }
 
 impl Links {
+    /// No links yet. At most `most_waiting` bytes wait for a peer, if that is less than usual.
+    pub fn new(most_waiting: usize) -> Links {
+        Links {
+            links: DashMap::new(),
+            most_waiting: most_waiting.min(MAX_WAITING_BYTES),
+        }
+    }
+
     /// Sends a request; the answer comes when it comes.
     pub fn call(&self, to: NodeId, request: &Request) -> BoxFuture<'static, Answer> {
         let Some(link) = self.links.get(&to).map(|link| link.value().clone()) else {
             return ready(Err(CallError::NotSent)).boxed();
         };
-        match link.send(request) {
+        match link.send(request, self.most_waiting) {
             Some(answer) => answer
                 .map(|answer| answer.unwrap_or(Err(CallError::NoAnswer)))
                 .boxed(),
@@ -169,12 +181,12 @@ impl Links {
 impl LinkState {
     /// Whether another request may be put on its way: a peer that neither reads nor answers must not cost memory without
     /// end.
-    fn has_room(&mut self) -> bool {
+    fn has_room(&mut self, most_bytes: usize) -> bool {
         if self.waiting.len() >= self.sweep_at.max(LEAST_TO_SWEEP) {
             self.waiting.retain(|_, sender| !sender.is_closed());
             self.sweep_at = (self.waiting.len() * 2).min(MAX_WAITING);
         }
-        let room = self.out.len() <= MAX_WAITING_BYTES && self.waiting.len() < MAX_WAITING;
+        let room = self.out.len() <= most_bytes && self.waiting.len() < MAX_WAITING;
         if self.up && !room {
             metrics::PEER_REQUESTS_REFUSED.increment();
         }
@@ -190,6 +202,7 @@ impl LinkState {
     /// What is ready to be written.
     fn take(&mut self) -> BytesMut {
         let (out, last) = self.out.take();
+        self.has_batch &= !self.out.is_empty();
         self.last_taken = self.last_taken.max(last);
         out
     }
@@ -227,10 +240,10 @@ impl LinkState {
 }
 
 impl Link {
-    fn send(&self, request: &Request) -> Option<oneshot::Receiver<Answer>> {
+    fn send(&self, request: &Request, most_bytes: usize) -> Option<oneshot::Receiver<Answer>> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
-        if !state.has_room() {
+        if !state.has_room(most_bytes) {
             return None;
         }
         let was_empty = state.out.is_empty();
@@ -241,6 +254,7 @@ impl Link {
         state
             .out
             .push(id, is_urgent, |out| request.put(features, out));
+        state.has_batch |= matches!(request, Request::Changes(_));
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);
@@ -360,6 +374,10 @@ impl Link {
                     biased;
                     Some(better) = successor.next() => break better?,
                     () = self.has_requests() => {}
+                }
+                // Tasks that are ready add theirs first. A batch of changes has waited for them already.
+                if !self.state.lock().has_batch {
+                    yield_now().await;
                 }
                 let out = self.state.lock().take();
                 self.write(&mut writing, &out).await?;
@@ -492,12 +510,12 @@ mod tests {
     async fn what_is_asked_of_a_peer_that_has_just_ended_and_did_not_leave_is_not_done() {
         let link = Link::default();
         link.state.lock().rise(None);
-        let written = link.send(&Request::Describe).unwrap();
+        let written = link.send(&Request::Describe, 100).unwrap();
         assert!(!link.state.lock().take().is_empty());
-        let left_behind = link.send(&Request::Describe).unwrap();
+        let left_behind = link.send(&Request::Describe, 100).unwrap();
         link.state.lock().fall();
         assert_eq!(written.await.unwrap().unwrap_err(), CallError::NoAnswer);
         assert_eq!(left_behind.await.unwrap().unwrap_err(), CallError::NotSent);
-        assert!(link.send(&Request::Describe).is_none());
+        assert!(link.send(&Request::Describe, 100).is_none());
     }
 }

@@ -55,7 +55,7 @@ use crate::model::TextSizes;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
-use crate::server::observe::system;
+use crate::server::memory_shares::MemoryShares;
 use crate::server::rename::Renames;
 use crate::server::{self, Server};
 use crate::storage::format::BACKUPS;
@@ -168,7 +168,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         .map_err(|error| StartError(format!("{}: {error}", config.dir.display())))?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
     let supervisor = Supervisor::find(config.supervised);
-    let links = Arc::new(Links::default());
+    let links = Arc::new(Links::new(MemoryShares::of(&config).part(16)));
     let env = Arc::new(TokioEnv::new(links.clone()));
     let current = CurrentNode::new(vacant_node(&config, env.clone())?);
     let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
@@ -243,6 +243,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     server.open();
     tokio::spawn(server.clone().keep_users_equal());
     tokio::spawn(server.clone().sample_loop());
+    tokio::spawn(server.clone().watch_memory());
     tokio::spawn(server.clone().watch_slots());
     tokio::spawn(server.clone().finish_orphans());
     tokio::spawn(schedule::run(server.clone()));
@@ -396,8 +397,10 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
 }
 
 fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
+    let shares = MemoryShares::of(config);
     let options = DiskOptions {
-        cache_bytes: system::cache_bytes(config.maxmemory) / 4,
+        cache_bytes: shares.blocks,
+        segment_bytes: shares.segment,
         ..DiskOptions::default()
     };
     let store = DiskStore::open(&config.dir, options).map_err(StartError::because)?;
@@ -438,7 +441,7 @@ fn replica_over(
     let options = Options {
         databases: databases(config),
         partitions: membership.partitions,
-        cache_bytes: system::row_cache_bytes(config.maxmemory),
+        cache_bytes: MemoryShares::of(config).rows,
         sealer: Sealer {
             cluster: membership.cluster,
             key: ContextKey::derive(&membership.key),

@@ -2,12 +2,14 @@
 //! ready, many in one write.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::FutureExt;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::task::yield_now;
 use tokio::time::{Duration, Instant, timeout};
 
 use super::files::place_last;
@@ -32,6 +34,8 @@ const MAX_ANSWER_BYTES: usize = 16 << 20;
 #[derive(Default)]
 struct Answers {
     out: Mutex<Outbox>,
+    /// Whether one is the reply to a command.
+    forwarded: AtomicBool,
     /// Notified when there is something to write.
     bell: Notify,
     /// Notified when the buffered answers have been written.
@@ -43,6 +47,9 @@ impl Answers {
         let mut out = self.out.lock();
         let was_empty = out.is_empty();
         let is_urgent = matches!(response, Response::Pong { .. });
+        if matches!(response, Response::Reply { .. }) {
+            self.forwarded.store(true, Ordering::Relaxed);
+        }
         out.push(id, is_urgent, |out| response.put(out));
         drop(out);
         if was_empty {
@@ -141,6 +148,10 @@ async fn serve(
             let (out, _) = answers.out.lock().take();
             if out.is_empty() {
                 answers.bell.notified().await;
+                // Forwarded commands that are ready add their answers first.
+                if answers.forwarded.swap(false, Ordering::Relaxed) {
+                    yield_now().await;
+                }
             } else {
                 answers.written.notify_one();
                 writing.write_all(&out).await?;

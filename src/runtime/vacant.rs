@@ -13,17 +13,10 @@ use crate::node::Node;
 use crate::ring::Partitions;
 use crate::storage::{MemoryStore, Store};
 
-/// Memory for rows, in bytes: there are none.
-const LITTLE: u64 = 1 << 20;
-
 /// Creates the placeholder node that is used during startup.
 pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, StartError> {
-    let config = Config {
-        maxmemory: Some(LITTLE),
-        ..config.clone()
-    };
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    let Whoami { member } = Whoami::take_up(&*store, &config)?;
+    let Whoami { member } = Whoami::take_up(&*store, config)?;
     let me = member.id;
     let membership = Membership {
         cluster: ClusterId(random()),
@@ -33,12 +26,12 @@ pub fn vacant_node(config: &Config, env: Arc<TokioEnv>) -> Result<Arc<Node>, Sta
         members: [(me, member)].into(),
         layouts: Layouts::default(),
     };
-    let replica = Arc::new(replica_over(&config, store, &membership, false)?);
+    let replica = Arc::new(replica_over(config, store, &membership, false)?);
     Ok(Node::new(
         env,
         replica,
         membership,
         me,
-        node_options(&config),
+        node_options(config),
     ))
 }

@@ -9,6 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
+use crate::base::budget::Budget;
 use crate::commands::{Session, Spec};
 use crate::config::OutputLimit;
 
@@ -17,6 +18,8 @@ use crate::config::OutputLimit;
 pub struct Clients {
     entries: DashMap<u64, Arc<Client>>,
     last: AtomicU64,
+    /// Counts the requests that wait, and the replies that are unread, of the connections that have many.
+    pub buffers: Arc<Budget>,
 }
 
 /// A connection as others see it.

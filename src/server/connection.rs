@@ -1,8 +1,8 @@
 //! A connection: reads what has come, starts every whole request in it, and writes all replies at once.
 //!
 //! Requests of a pipeline that this node can evaluate take effect at once, in order; their replies wait together for the
-//! one commit that has them all. Those that need other nodes run side by side, unless they touch a key that one before
-//! them touches. How replies leave, and what becomes of a client that does not read them, is in [`exchange`].
+//! one commit that has them all. Those that need other nodes run side by side, unless one before them on the same key
+//! has yet to take effect. How replies leave, and what becomes of a client that does not read them, is in [`exchange`].
 //!
 //! A request's path is plain functions, and only steps that wait are futures: awaiting moves a future, which is as
 //! large as its largest step. No `arc_swap` guard is held while waiting, since a thread has eight and further loads
@@ -12,24 +12,27 @@ mod exchange;
 mod large_replies;
 mod moving;
 mod pushes;
+mod read_ahead;
 mod slot_refresh;
 mod transaction;
 mod waiting;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, StreamExt};
 use smallvec::SmallVec;
 use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use self::exchange::Exchange;
+use self::read_ahead::Decoded;
 use self::slot_refresh::SlotRefresh;
 use self::transaction::{Queued, finished};
 use self::waiting::Waiting;
@@ -111,6 +114,8 @@ struct Connection {
     session: Session,
     decoder: Decoder,
     input: BytesMut,
+    /// Requests that were taken off the input ahead of their turn.
+    ahead: VecDeque<Decoded>,
     output: BytesMut,
     exchange: Exchange,
     /// Replies that wait for other nodes, and those after them.
@@ -166,6 +171,7 @@ impl Server {
             trusted: session.authenticated,
             session,
             input: BytesMut::new(),
+            ahead: VecDeque::new(),
             output: BytesMut::new(),
             exchange: Exchange::default(),
             long: Vec::new(),
@@ -302,19 +308,19 @@ impl Connection {
         let mut began = Instant::now();
         let mut served = 0;
         loop {
-            match self.decoder.decode(&mut self.input) {
-                Ok(Some(args)) => {
-                    if is_http(&args) {
+            match self.next_request(node) {
+                Ok(Some(request)) => {
+                    if is_http(&request.args) {
                         let Session { id, addr, .. } = &self.session;
                         tracing::warn!(
                             "Possible SECURITY ATTACK detected. {SPEAKS_HTTP} id={id} addr={addr}"
                         );
                         return Err(End::Gone);
                     }
-                    if args.len() >= MANY_ARGUMENTS {
+                    if request.args.len() >= MANY_ARGUMENTS {
                         node.coordinator.env.step_aside();
                     }
-                    if let Some(rest) = self.serve_one(node, args, &mut began) {
+                    if let Some(rest) = self.serve_one(node, request, &mut began) {
                         rest.await;
                     }
                     if self.session.closing {
@@ -360,10 +366,11 @@ impl Connection {
     fn serve_one<'a>(
         &'a mut self,
         node: &'a Arc<Node>,
-        mut args: Arguments,
+        request: Decoded,
         began: &'a mut Instant,
     ) -> Rest<'a> {
-        let called = self.server.lookup(&mut args);
+        let Decoded { called, args, .. } = request;
+        self.session.is_followed = request.is_followed;
         if self.session.multi.is_some() {
             self.altered = true;
             return Some(Box::pin(
@@ -484,9 +491,9 @@ impl Connection {
             Started::Committed(finished, ticket) => {
                 self.take_answer(finished, Some(ticket), running, began)
             }
+            Started::Replicating(later) => self.await_reply(later, running),
             Started::Later(later) => {
-                self.waiting
-                    .push_back(Box::pin(async move { (later.await, running) }));
+                self.await_reply(later, running);
                 match keys {
                     Some(keys) => self.touched.extend(keys),
                     None => return Some(Box::pin(self.drain())),
@@ -512,8 +519,17 @@ impl Connection {
         if self.waiting.is_empty() {
             self.put(finished, running);
         } else {
-            self.waiting.push_back(Box::pin(ready((finished, running))));
+            self.await_reply(ready(finished), running);
         }
+    }
+
+    fn await_reply(
+        &mut self,
+        reply: impl Future<Output = Finished> + Send + 'static,
+        running: Running,
+    ) {
+        let answered = reply.map(move |finished| (finished, running));
+        self.waiting.push_back(Box::pin(answered));
     }
 
     fn put(&mut self, finished: Finished, running: Running) {

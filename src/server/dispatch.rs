@@ -100,9 +100,10 @@ impl Server {
             return done(error.into_reply());
         }
         match spec.run {
-            Handler::Read(_) | Handler::Write(_) => node
-                .coordinator
-                .start(Task::new(spec, args, session.db, quorum)),
+            Handler::Read(_) | Handler::Write(_) => node.coordinator.start(Task {
+                is_followed: session.is_followed,
+                ..Task::new(spec, args, session.db, quorum)
+            }),
             Handler::Session(run) => {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }

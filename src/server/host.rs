@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::clients::Client;
+use super::memory_shares::MemoryShares;
 use super::observe::facts;
 use super::observe::system;
 use super::{Server, file_limit, users};
@@ -293,7 +294,7 @@ impl Server {
             Reload::SyncPolicy,
             Reload::Quorums,
             Reload::StrictDatabases,
-            Reload::RowCache,
+            Reload::Memory,
         ]
         .into_iter()
         .for_each(|reload| self.apply(reload, &config));
@@ -315,7 +316,11 @@ impl Server {
             Reload::StrictDatabases => {
                 quorums.set_strict(|db| config.strict_databases.contains(db.0))
             }
-            Reload::RowCache => replica.set_cache_bytes(system::row_cache_bytes(config.maxmemory)),
+            Reload::Memory => {
+                let shares = MemoryShares::of(config);
+                shares.limit(&node);
+                replica.set_cache_bytes(shares.rows);
+            }
             Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
             Reload::Tracing => self.spans.configure(config),
             Reload::SlowLog => self.slow.configure(config),
@@ -349,9 +354,10 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
 pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
+    node.coordinator.leases.set_on(config.read_leases);
+    node.coordinator.given_leases.set_on(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);
-    let in_flight = system::in_flight_bytes(config.max_in_flight);
-    node.replica().pages().budget().set_limit(in_flight);
+    MemoryShares::of(config).limit(node);
     node.coordinator
         .scripts
         .running

@@ -353,7 +353,7 @@ impl MultiPartitionRun<'_> {
                 finished
             }
             // Others go on with what this thread has to do.
-            Started::Later(later) => block_in_place(|| {
+            Started::Later(later) | Started::Replicating(later) => block_in_place(|| {
                 Handle::current().block_on(async { later.await.gathered().await })
             }),
         }

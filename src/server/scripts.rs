@@ -158,7 +158,7 @@ impl Calling {
             Started::Committed(finished, ticket) => {
                 node.coordinator.committed(finished, ticket).await
             }
-            Started::Later(later) => later.await,
+            Started::Later(later) | Started::Replicating(later) => later.await,
         }
     }
 
@@ -254,13 +254,13 @@ impl Calling {
             Started::Done(finished) if wants_more(&finished) => {
                 self.start_multi_partition(session.clone())
             }
-            Started::Later(later) => {
+            Started::Later(later) | Started::Replicating(later) => {
                 let session = session.clone();
                 Started::Later(Box::pin(async move {
                     match later.await {
                         finished if wants_more(&finished) => {
                             match self.start_multi_partition(session) {
-                                Started::Later(later) => later.await,
+                                Started::Later(later) | Started::Replicating(later) => later.await,
                                 Started::Committed(finished, ticket) => {
                                     coordinator.committed(finished, ticket).await
                                 }

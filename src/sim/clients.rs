@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::history::{Deed, History, Op, Outcome, SimKey};
+use super::leases;
 use super::plant::Plant;
 use super::world::World;
 use crate::base::id::{Db, Region};
@@ -22,8 +24,8 @@ use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{self, Call};
 use crate::env::Env;
 use crate::replication::blocking::waiting;
-use crate::replication::{Coordinator, Finished, Task};
-use crate::resp::Reply;
+use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::resp::{Arguments, Reply};
 
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -56,6 +58,30 @@ pub struct Told {
     pub reply: Reply,
     /// The last dot that it gave.
     pub wrote: Option<(Region, Dot)>,
+}
+
+impl Told {
+    fn of(finished: Option<Finished>) -> Told {
+        let Some(Finished { reply, wrote }) = finished else {
+            return Told::nothing(Outcome::Unknown);
+        };
+        let outcome = outcome_of(&reply);
+        Told {
+            outcome,
+            reply,
+            wrote,
+        }
+    }
+
+    /// No command replies so: nobody takes it for an answer.
+    fn nothing(outcome: Outcome) -> Told {
+        let (reply, wrote) = (Reply::NilArray, None);
+        Told {
+            outcome,
+            reply,
+            wrote,
+        }
+    }
 }
 
 impl SimClient {
@@ -117,12 +143,39 @@ impl SimClient {
         );
     }
 
-    pub(super) async fn ask(&mut self, db: Db, args: &[&[u8]]) -> Told {
+    /// Sets a key twice in one pipeline.
+    pub(super) async fn set_twice(&mut self, key: &SimKey) {
+        let (values, at) = ([self.value(), self.value()], self.some_node());
+        let Some((node, env)) = self.world.node(at) else {
+            return;
+        };
+        let [first, second] = values.clone().map(|value| {
+            let args: Arguments = ["SET".into(), key.clone(), value].into_iter().collect();
+            let spec = commands::resolve(&args).expect("SET exists");
+            Task::new(spec, args, Db(0), self.quorum)
+        });
+        let (tell, told) = oneshot::channel();
+        env.spawn(Box::pin(async move {
+            let _ = tell.send(pipeline(&node.coordinator, first, second).await);
+        }));
+        let finished = timeout(TIMEOUT, told).await.ok().and_then(Result::ok);
+        let finished = finished.map_or([None, None], |both| both.map(Some));
+        for (value, finished) in values.into_iter().zip(finished) {
+            let began = self.history.lock().moment();
+            self.note(key, began, Deed::Set(value), &Told::of(finished));
+        }
+    }
+
+    fn some_node(&mut self) -> usize {
         let first = self.rng.below(self.world.len() as u64) as usize;
         // A node that is down refuses the connection; clients go on to the next.
         let tried = (0..self.world.len()).map(|step| (first + step) % self.world.len());
         let serves = |at: &usize| self.world.serves(*at);
-        let at = tried.into_iter().find(serves).unwrap_or(first);
+        tried.into_iter().find(serves).unwrap_or(first)
+    }
+
+    pub(super) async fn ask(&mut self, db: Db, args: &[&[u8]]) -> Told {
+        let at = self.some_node();
         let told = ask_as(
             &self.world,
             at,
@@ -155,6 +208,13 @@ impl SimClient {
             (args, told.outcome, &told.reply)
         {
             self.world.oracle.lock().sees_given_up(now, value);
+        }
+        if let ([b"SET", ..], Db(0), Some(true), Some((region, dot))) =
+            (args, db, self.quorum.strict, told.wrote)
+            && told.reply == Reply::ok()
+            && let Err(why) = leases::holders_have(&self.world, region, dot)
+        {
+            self.world.oracle.lock().violate(why);
         }
         let mut event = format!("{} {:?} ", self.number, told.outcome).into_bytes();
         args.iter().for_each(|arg| event.extend_from_slice(arg));
@@ -209,14 +269,8 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
     if world.plant() == Some(Plant::StandInCountsAsOwner) {
         asking.quorum.strict = Some(false);
     }
-    // No command replies so: nobody takes it for an answer.
-    let refused = |outcome| Told {
-        outcome,
-        reply: Reply::NilArray,
-        wrote: None,
-    };
     let Some((node, env)) = world.node(at) else {
-        return refused(Outcome::NotDone);
+        return Told::nothing(Outcome::NotDone);
     };
     let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
     let (tell, told) = oneshot::channel();
@@ -224,14 +278,19 @@ pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]
         // The client may have given up.
         let _ = tell.send(execute(&node.coordinator, asking, args).await);
     }));
-    match timeout(TIMEOUT, told).await {
-        Ok(Ok(finished)) => Told {
-            outcome: outcome_of(&finished.reply),
-            reply: finished.reply,
-            wrote: finished.wrote,
-        },
-        _ => refused(Outcome::Unknown),
-    }
+    Told::of(timeout(TIMEOUT, told).await.ok().and_then(Result::ok))
+}
+
+/// What a connection does with two writes of one key.
+async fn pipeline(coordinator: &Arc<Coordinator>, mut first: Task, second: Task) -> [Finished; 2] {
+    first.is_followed = true;
+    let first = match coordinator.start(first) {
+        Started::Replicating(first) => return join(first, coordinator.run(second)).await.into(),
+        Started::Done(finished) => finished,
+        Started::Committed(finished, ticket) => coordinator.committed(finished, ticket).await,
+        Started::Later(later) => later.await,
+    };
+    [first, coordinator.run(second).await]
 }
 
 /// What a node's front does with a command.

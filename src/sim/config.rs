@@ -22,6 +22,10 @@ pub struct SimConfig {
     pub replicas: u8,
     /// How many of them, the first ones, are of the program before this one until they start again.
     pub earlier: usize,
+    /// Features that no node has.
+    pub lacks: u64,
+    /// By how many millionths a third of the nodes' uptime clocks are too fast, and a third too slow.
+    pub drift: i64,
     /// What the second database has for itself.
     pub second: Option<Second>,
     /// How many zones the nodes stand in, in turn; 0 for none.
@@ -163,6 +167,8 @@ impl SimConfig {
             nodes,
             replicas,
             earlier: 0,
+            lacks: 0,
+            drift: 0,
             second: None,
             zones: if rng.chance(0.7) {
                 0
@@ -197,6 +203,7 @@ impl SimConfig {
         .with_earlier(rng)
         .with_old(rng)
         .with_large_values(rng)
+        .with_drift(rng)
     }
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
@@ -290,6 +297,14 @@ impl SimConfig {
                 part: scale * (16 + rng.below(100) as usize),
                 long_rows: 2 + rng.below(40) as usize,
             };
+        }
+        self
+    }
+
+    /// In some clusters the pace of clocks differs by as much as read leases allow.
+    fn with_drift(mut self, rng: &Rng) -> SimConfig {
+        if Rng::new(rng.clone().next_u64() ^ 0xd21f).chance(0.15) && !self.is_calm() {
+            self.drift = 25_000;
         }
         self
     }

@@ -55,12 +55,24 @@ impl WallClock {
     }
 }
 
+/// How a node's uptime clock runs.
+#[derive(Debug, Clone, Copy)]
+pub struct Pace {
+    /// Millionths that it is too fast.
+    pub drift: i64,
+    /// Whether it stops while its node is paused, which is a bug.
+    pub stands_still: bool,
+}
+
 /// The simulated environment of a node, from one start to the next crash or stop.
 pub struct SimEnv {
     me: NodeId,
     life: u64,
     net: Arc<Net>,
     clock: Arc<WallClock>,
+    pace: Pace,
+    /// Milliseconds of former pauses, and when the present one began.
+    paused: Mutex<(u64, Option<u64>)>,
     rng: Mutex<Rng>,
     tasks: Mutex<JoinSet<()>>,
     gate: Arc<Gate>,
@@ -117,7 +129,7 @@ impl SimEnv {
         me: NodeId,
         life: u64,
         net: Arc<Net>,
-        clock: Arc<WallClock>,
+        (clock, pace): (Arc<WallClock>, Pace),
         rng: Rng,
     ) -> Arc<SimEnv> {
         Arc::new(SimEnv {
@@ -125,6 +137,8 @@ impl SimEnv {
             life,
             net,
             clock,
+            pace,
+            paused: Mutex::default(),
             rng: Mutex::new(rng),
             tasks: Mutex::default(),
             gate: Arc::default(),
@@ -139,6 +153,9 @@ impl SimEnv {
 
     /// Pauses or resumes all tasks of the node.
     pub fn set_paused(&self, paused: bool) {
+        let (now, (former, since)) = (self.net.now_ms(), &mut *self.paused.lock());
+        *former += since.map_or(0, |since| now - since);
+        *since = paused.then_some(now);
         self.gate.set_closed(paused);
     }
 
@@ -180,8 +197,14 @@ impl Env for SimEnv {
     }
 
     fn uptime_ms(&self) -> u64 {
+        let mut now = self.net.now_ms();
+        if self.pace.stands_still {
+            let (former, since) = *self.paused.lock();
+            now = since.unwrap_or(now) - former;
+        }
         // No two machines began at the same moment.
-        self.net.now_ms() + self.me.0 % 977 * 1_000
+        now.saturating_add_signed(now as i64 * self.pace.drift / 1_000_000)
+            + self.me.0 % 977 * 1_000
     }
 
     fn random(&self) -> u64 {

@@ -15,6 +15,10 @@ use crate::replication::transfer::Versions;
 /// Shows the oracle the delta of a request that leaves a node, if it has one.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
     let transfers = &node.coordinator.transfers;
+    if let Request::Changes(batch) = request {
+        let show = |change| show_delta(oracle, at_ms, node, &change);
+        return batch.changes().for_each(show);
+    }
     if let Request::Lent { loan, .. } = request
         && let Some(Ok(lent)) = transfers.lent(*loan).map(Request::read)
     {

@@ -23,6 +23,7 @@ pub mod env;
 pub mod hashes;
 pub mod history;
 pub mod layouts;
+mod leases;
 pub mod lists;
 mod loans;
 pub mod losses;

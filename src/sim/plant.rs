@@ -20,7 +20,7 @@ use crate::env::CallError;
 use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
 use crate::node::{Node, NodeOptions};
-use crate::peer::{Request, Response};
+use crate::peer::{Acknowledgement, Request, Response};
 use crate::replica::{Difference, LAST_KEY, RangeFindings};
 use crate::storage::{Batch, Space, SyncPolicy};
 
@@ -160,6 +160,14 @@ plants! {
     DelayTakenForSkew,
     /// Each row of a collection is sought from the first one, so that reading or recounting it costs the square of its size.
     RowsSoughtFromTheFirst,
+    /// A batch is acknowledged and not applied.
+    BatchUnapplied,
+    /// A read lease lasts longer for its holder than for the owner that gave it.
+    LeaseTooLong,
+    /// The clock of a paused node stands still, so that it takes its leases for good when it goes on.
+    PauseUnnoticed,
+    /// Leases are not given up at a change of layout, and last for good.
+    LeaseKeptOverLayouts,
 }
 
 impl Plant {
@@ -265,6 +273,11 @@ impl Plant {
             }
             (Plant::ClearUnheard, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
                 delta.clear.is_some().then_some(Response::Done)
+            }
+            (Plant::BatchUnapplied, Request::Changes(batch)) if chance < 25 => {
+                let count = batch.changes().count() as u32;
+                let exceptions = Vec::new();
+                Some(Response::UpTo(Acknowledgement { count, exceptions }))
             }
             (Plant::PulledInWordOnly, Request::Pull(_)) => Some(Response::Done),
             (Plant::ClaimsGrantedBlindly, Request::Claim(claims)) => {
@@ -406,6 +419,9 @@ impl Plant {
                     ..
                 },
             ) => miss_everybody(outlook),
+            (Plant::LeaseTooLong, _, Response::Pong { leased, .. }) => {
+                leased.iter_mut().for_each(|it| it.ms *= 16)
+            }
             (Plant::ScansCutShort, _, Response::Keys { keys, .. }) => drop(keys.pop()),
             _ => {}
         }
@@ -489,6 +505,11 @@ impl Plant {
                 config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0
             }
             _ if !config.shows_much() => false,
+            _ if self.is_about_streams_or_leases() && (config.earlier > 0 || !strict) => false,
+            Plant::BatchUnapplied => ambushes > 0,
+            Plant::LeaseTooLong => cuts + ambushes + config.faults.pauses > 0,
+            Plant::PauseUnnoticed => config.faults.pauses > 0,
+            Plant::LeaseKeptOverLayouts => config.operators.count > 0 && cuts + ambushes > 0,
             Plant::HeldInWordOnly
             | Plant::LayoutUnheard
             | Plant::NewOwnersUntold
@@ -531,6 +552,17 @@ impl Plant {
         matches!(
             self,
             Plant::PatchOverNothing | Plant::SectorsUnwritten | Plant::PartsMisplaced
+        )
+    }
+
+    /// Whether it needs changes that travel in batches, or read leases.
+    pub fn is_about_streams_or_leases(self) -> bool {
+        matches!(
+            self,
+            Plant::BatchUnapplied
+                | Plant::LeaseTooLong
+                | Plant::PauseUnnoticed
+                | Plant::LeaseKeptOverLayouts
         )
     }
 

@@ -132,7 +132,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     world.end();
     let oracle = world.oracle.lock();
     violations.extend(oracle.violations().iter().cloned());
-    if world.config.earlier == 0 {
+    if world.config.earlier == 0 && world.config.drift == 0 {
         // A broken link gives UNKNOWN at once, and a forwarded command may begin for two timeouts.
         violations.extend(
             oracle

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `r` | DYNAMO.GET, PUT, DEL with contexts | siblings are exactly the causally maximal writes |
 //! | `s` | SET and kin, GETSET, MSET, MGET, DEL | what was acknowledged is there or was replaced by a write that saw it |
-//! | `q` | SET, GET, DEL of one client that hops between nodes | under `strict`: as on one Redis |
+//! | `q` | SET, GET, DEL of one client that hops between nodes, some in pipelines | under `strict`: as on one Redis |
 //! | `l` | SET NX, released with a context | under `strict`: one holder at a time |
 //! | `a` | APPEND | no word twice, none lost; under `strict` GET shows all that were acknowledged |
 //! | `c`, `d` | INCR, DECR, INCRBY; INCR and GETDEL | sums are exact |
@@ -259,6 +259,9 @@ impl SimClient {
 
     /// A key that nobody else writes, by one command after the other, each at whichever node.
     async fn on_own_register(&mut self, key: SimKey) {
+        if self.world.config.lacks == 0 && self.rng.chance(0.15) {
+            return self.set_twice(&key).await;
+        }
         let value = self.value();
         match self.rng.below(8) {
             0..=2 => {

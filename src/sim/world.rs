@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::config::{SimConfig, Weather};
 use super::disk::{self, SimDisk};
-use super::env::{SimEnv, WallClock};
+use super::env::{Pace, SimEnv, WallClock};
 use super::losses::Losses;
 use super::nemesis::FaultName;
 use super::net::{Cut, Net};
@@ -24,7 +24,10 @@ use crate::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::context::{ContextKey, Sealer};
-use crate::cluster::{FEATURES, FIRST_RELEASE, Layouts, Member, MemberState, Membership};
+use crate::cluster::{
+    FEATURES, FIRST_RELEASE, LEASES, Layouts, Member, MemberState, Membership, STREAMS,
+};
+use crate::env::Env;
 use crate::node::{MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
 use crate::replication::repair::throttle::Rules;
@@ -101,7 +104,11 @@ struct Running {
 
 impl World {
     /// A world in which no node has started.
-    pub fn new(config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
+    pub fn new(mut config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
+        if plant.is_some_and(|it| !it.is_about_streams_or_leases() && it != Plant::OwnEyesOnly) {
+            // Other plants do not see into batches, and leases would spare the questions that they spoil.
+            (config.lacks, config.drift) = (STREAMS | LEASES, 0);
+        }
         let oracle = Arc::new(Mutex::new(Oracle::new(config.partitions)));
         let net = Net::new(oracle.clone(), rng.fork(), config.faults.weather, plant);
         let machines = (0..config.nodes + config.operators.spares).map(|at| Machine {
@@ -233,7 +240,7 @@ impl World {
             life.0,
             life.1,
             self.net.clone(),
-            machine.clock.clone(),
+            (machine.clock.clone(), self.pace(at)),
             self.fork(),
         );
         let returning = running.life > 1 && self.plant != Some(Plant::WipeUnnoticed);
@@ -273,8 +280,19 @@ impl World {
                 .env
                 .spawn(Box::pin(super::plant::reap_unasked(node.clone())));
         }
+        if self.plant == Some(Plant::LeaseKeptOverLayouts) {
+            env.spawn(Box::pin(super::leases::keep_over_layouts(node.clone())));
+        }
         self.net.up(life, node.clone(), env);
         node.start();
+    }
+
+    /// How a machine's uptime clock runs.
+    fn pace(&self, at: usize) -> Pace {
+        Pace {
+            drift: self.config.drift * [-1, 1, 0][at % 3],
+            stands_still: self.plant == Some(Plant::PauseUnnoticed),
+        }
     }
 
     /// A disk that was put back without what its mark promises is refused, as it should be; people then take an empty one.
@@ -621,7 +639,7 @@ impl World {
             features: if at < self.config.earlier && life == 1 {
                 FIRST_RELEASE
             } else {
-                FEATURES
+                FEATURES & !self.config.lacks
             },
             state: MemberState::Up,
             decision: 0,

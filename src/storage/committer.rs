@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::waiters::Waiters;
 use super::{Batch, Change, Durability, Staged, Store, StoreError, notes};
@@ -192,6 +193,8 @@ impl Committer {
     /// is committed behind all that was submitted before. A failure of that commit shows in waiting for the ticket.
     pub fn commit_large(&self, mut batch: Batch, note: &[u8]) -> Result<Ticket, StoreError> {
         keep_last(&mut batch);
+        // A memtable takes many rows faster in their order.
+        batch.sort_by(|a, b| a.key.cmp(&b.key));
         let staged = self.0.store.stage(batch)?;
         let one_at_a_time = self.0.writing.lock();
         self.failed().map_or(Ok(()), Err)?;
@@ -260,6 +263,16 @@ impl Committer {
     /// at any time; needs no particular runtime.
     pub async fn wait(&self, ticket: Ticket) -> Result<(), StoreError> {
         self.wait_for(&self.0.committed, ticket).await
+    }
+
+    /// [`wait`](Self::wait) for a caller that polls several things itself.
+    pub fn poll_committed(
+        &self,
+        ticket: Ticket,
+        wait: &mut CommitWait,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), StoreError>> {
+        self.poll_reached(&self.0.committed, ticket, wait, context)
     }
 
     /// Waits until `ticket` survives the machine. Under [`SyncPolicy::No`] that is at the next call
@@ -367,6 +380,11 @@ impl Committer {
         self.0.limit_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Like [`set_limit`](Self::set_limit), but never above the default.
+    pub fn set_limit_at_most(&self, bytes: usize) {
+        self.set_limit(bytes.min(DEFAULT_LIMIT_BYTES));
+    }
+
     /// The policy in force.
     pub fn policy(&self) -> SyncPolicy {
         self.0.policy()
@@ -416,7 +434,7 @@ impl Committer {
     }
 
     async fn wait_for(&self, number: &Waiters, ticket: Ticket) -> Result<(), StoreError> {
-        let mut waiting = Waiting::default();
+        let mut waiting = CommitWait::default();
         poll_fn(|context| self.poll_reached(number, ticket, &mut waiting, context)).await
     }
 
@@ -424,7 +442,7 @@ impl Committer {
         &self,
         number: &Waiters,
         ticket: Ticket,
-        waiting: &mut Waiting,
+        waiting: &mut CommitWait,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), StoreError>> {
         if number.reached() >= ticket.0 {
@@ -457,7 +475,7 @@ impl Committer {
 
 /// The progress of one waiter.
 #[derive(Default)]
-struct Waiting {
+pub struct CommitWait {
     /// Tasks that are ready to run submit what they have: of 50 connections four or five then share a commit.
     let_others_go_first: bool,
     registered: Option<Waker>,
@@ -682,32 +700,21 @@ impl Drop for FailOnPanic<'_> {
     }
 }
 
-/// The first eight bytes of a key as a number that is ordered as they are; a shorter key ends in zeros.
-fn first_bytes(key: &[u8]) -> u64 {
-    let whole = key.first_chunk::<8>().copied();
-    u64::from_be_bytes(whole.unwrap_or_else(|| {
-        let mut padded = [0; 8];
-        padded
-            .iter_mut()
-            .zip(key)
-            .for_each(|(to, byte)| *to = *byte);
-        padded
-    }))
-}
-
-/// Sorts the batch by row and leaves the last change of each. Chosen because one mechanism finds the repeated rows and
-/// makes batches the same for the same changes.
+/// Leaves out the changes that a later one of their row replaces. Rows are found by their hashes: sorting them by name was a
+/// twentieth of a pipelined `LPUSH`.
 fn keep_last(batch: &mut Batch) {
-    // Nearly always the first bytes tell.
-    let begins = |change: &Change| (change.space, first_bytes(&change.key));
-    batch.sort_by(|a, b| begins(a).cmp(&begins(b)).then_with(|| a.key.cmp(&b.key)));
-    batch.dedup_by(|later, kept| {
-        let same = later.space == kept.space && later.key == kept.key;
-        if same {
-            std::mem::swap(later, kept);
-        }
-        same
-    });
+    let hashes = batch
+        .iter()
+        .map(|change| xxh3_64_with_seed(&change.key, change.space as u64));
+    let mut order: Vec<(u64, usize)> = hashes.zip(0..).collect();
+    order.sort_unstable();
+    let mut is_replaced = vec![false; batch.len()];
+    for ((hash, at), (next_hash, next)) in order.iter().zip(order.iter().skip(1)) {
+        let row = |at: &usize| (batch[*at].space, &batch[*at].key);
+        is_replaced[*at] = hash == next_hash && row(at) == row(next);
+    }
+    let mut is_replaced = is_replaced.into_iter();
+    batch.retain(|_| is_replaced.next() == Some(false));
 }
 
 #[cfg(test)]

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use blobs::{BlobWriter, Blobs};
-pub use committer::{Committer, SyncPolicy, Ticket};
+pub use committer::{CommitWait, Committer, SyncPolicy, Ticket};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
 pub use format::{Fingerprint, OpenError};

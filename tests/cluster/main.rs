@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
 mod backup;
+mod batches;
 mod bucket;
 mod certificates;
 mod clients;
@@ -23,6 +24,7 @@ mod kill;
 mod large;
 mod limits;
 mod links;
+mod memory;
 mod moving;
 mod operate;
 mod order;

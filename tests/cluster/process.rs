@@ -294,6 +294,19 @@ pub fn signal(pid: u32, name: &str) {
             .unwrap()
             .success()
     );
+    // One thread takes the signal and stops the others. Until it gets a processor, they go on serving.
+    if name == "STOP" {
+        eventually("all its threads stand still", || !has_running_thread(pid));
+    }
+}
+
+/// False where the system has no `/proc`.
+fn has_running_thread(pid: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    threads.into_iter().flatten().flatten().any(|thread| {
+        let status = std::fs::read_to_string(thread.path().join("status"));
+        status.is_ok_and(|it| !it.to_lowercase().contains("state:\tt"))
+    })
 }
 
 /// Nodes that know each other.

@@ -161,6 +161,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     },
                     now_ms: 0,
                     outlook: None,
+                    leased: None,
                 },
                 Request::Members(members) => Response::Members(members),
                 Request::Apply { delta, .. } if delta.region.db == Db(0) => {

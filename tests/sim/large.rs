@@ -188,12 +188,14 @@ fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
             wanted[at] = b'x';
             send(&world, 1, &format!("{prefix}SETRANGE {key} {at} x")).await
         };
-        for at in 0..600 {
+        // They last 19 s, and the value travels for 15.
+        for at in 0..800 {
             assert!(!patch(at * 7, "").await.is_error());
         }
         let asked = Instant::now();
         assert!(!patch(1, "DYNAMO.WITH W 3 ").await.is_error());
-        assert!(asked.elapsed() < world.config.options.peer_timeout / 4);
+        let took = asked.elapsed();
+        assert!(took < world.config.options.peer_timeout / 4, "{took:?}");
         let region = world
             .node(2)
             .unwrap()

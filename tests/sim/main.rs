@@ -27,6 +27,7 @@ mod handover;
 mod idempotency;
 mod large;
 mod layouts;
+mod leases;
 mod links;
 mod members;
 mod plants;

@@ -26,6 +26,8 @@ const LIKELY: &[(Plant, u64)] = &[
     (Plant::NewOwnersUntold, 257),
     (Plant::OneNForAll, 1163),
     (Plant::RemovedHeard, 191),
+    (Plant::BatchUnapplied, 81),
+    (Plant::PauseUnnoticed, 337),
 ];
 
 /// Bugs that the simulator does not show yet in so many seeds: its weather does not bring about what they take. They are

@@ -34,6 +34,8 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
         nodes,
         replicas,
         earlier: 0,
+        lacks: 0,
+        drift: 0,
         second: None,
         zones: 0,
         partitions: Partitions::new(partitions).unwrap(),

@@ -103,7 +103,7 @@ fn an_entry_that_was_missing_when_two_sides_met_is_there_when_it_arrives() {
         say(c, "XGROUP CREATE s g 0 MKSTREAM").await;
         set(&[(a, b)], None);
         sleep(Duration::from_secs(5)).await;
-        say(a, "XADD s 2-1 f v").await;
+        say(a, "DYNAMO.WITH W 2 XADD s 2-1 f v").await;
         set(&[(a, b)], Some(Cut::Refuse));
         set(&[(b, c)], None);
         sleep(Duration::from_secs(5)).await;

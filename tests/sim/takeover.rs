@@ -234,7 +234,11 @@ fn increments_are_exact_and_appended_words_stand_once_with_any_coordinator() {
                 match round {
                     8 => cluster.kill(0),
                     16 => cluster.revive(0),
-                    24 => cluster.part(0, 1, Some(Cut::Refuse)),
+                    24 => {
+                        // A node that is still taking over behind the cut may depose a write, whose outcome is then unknown.
+                        assert!(cluster.world.settled(Duration::from_secs(60)).await);
+                        cluster.part(0, 1, Some(Cut::Refuse));
+                    }
                     _ => {}
                 }
                 let at = loop {

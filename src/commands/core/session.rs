@@ -186,6 +186,8 @@ pub struct Session {
     pub slots_seen: Option<u64>,
     /// When it was told of those slots by a notice, in milliseconds since the epoch, if it has not asked for them since.
     pub slots_noticed_ms: Option<u64>,
+    /// Whether the request that starts is a write whose key the same pipeline uses again.
+    pub is_followed: bool,
     /// The database that `SELECT` chose.
     pub db: Db,
     /// Which protocol replies are written in.

@@ -11,12 +11,17 @@ impl Response {
                 health,
                 now_ms,
                 outlook,
+                leased,
             } => {
                 out.put_u8(1);
                 digest.put(out);
                 health.put(out);
                 out.put_u64(*now_ms);
                 outlook.iter().for_each(|outlook| outlook.put(out));
+                if let Some(leased) = leased.as_ref().filter(|_| outlook.is_some()) {
+                    out.put_u64(leased.ms);
+                    put_all(out, &leased.partitions, |out, at| out.put_u16(at.0));
+                }
             }
             Response::Members(members) => {
                 out.put_u8(2);
@@ -32,6 +37,10 @@ impl Response {
                 reply.put(out);
             }
             Response::Done => out.put_u8(4),
+            Response::UpTo(acknowledgement) => {
+                out.put_u8(29);
+                acknowledgement.put(out);
+            }
             Response::Refused(why) => {
                 out.put_u8(5);
                 put_bytes(out, why.as_bytes());
@@ -171,7 +180,13 @@ impl Response {
                 digest: Digest::read(reader)?,
                 health: Health::read(reader)?,
                 now_ms: reader.u64()?,
-                outlook: read_outlook(reader)?,
+                outlook: read_last(reader, Outlook::read)?,
+                leased: read_last(reader, |reader| {
+                    Ok(Leased {
+                        ms: reader.u64()?,
+                        partitions: read_all(reader, |reader| reader.u16().map(Partition))?,
+                    })
+                })?,
             },
             2 => Response::Members(Membership::read(reader)?),
             3 => {
@@ -184,6 +199,7 @@ impl Response {
                 }
             }
             4 => Response::Done,
+            29 => Response::UpTo(Acknowledgement::read(reader)?),
             26 => Response::Users {
                 records: read_all(reader, UserRecord::read)?,
                 digest: reader.u128()?,

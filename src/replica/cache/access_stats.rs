@@ -76,6 +76,11 @@ impl AccessStats {
         self.counted.store(counted, Relaxed);
     }
 
+    /// Prefetches the entry of a key.
+    pub fn touch(&self, db: Db, key: &[u8]) -> u64 {
+        self.place(db, key).0.map_or(0, |place| place.load(Relaxed))
+    }
+
     /// A command uses a key.
     pub fn note(&self, db: Db, key: &[u8], now_ms: u64) {
         let (Some(place), tag) = self.place(db, key) else {

@@ -6,3 +6,4 @@ mod prefetch;
 pub(super) mod queue_ends;
 pub(super) mod ranks;
 pub(super) mod row_cache;
+mod row_table;

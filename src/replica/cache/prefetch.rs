@@ -1,8 +1,8 @@
-//! Prefetching the rows of a multi-key command into the processor's cache.
+//! Prefetching the rows of a multi-key command, a pipeline or a batch of changes into the processor's cache.
 //!
 //! A cold row costs a dozen dependent memory loads: its place in the row cache, its entry, cell,
-//! value and Merkle leaf. Independent loads overlap, so all rows of such a command are touched
-//! together before it is evaluated key by key.
+//! value and Merkle leaf. Independent loads overlap, so all these rows are touched
+//! together before they are worked on one by one.
 //!
 //! Nothing is decided here and nothing kept: rows may change between the look and the command. No lock is waited for.
 //!
@@ -15,60 +15,58 @@ use smallvec::SmallVec;
 
 use super::row_cache::AT_ONCE;
 use crate::base::id::{Db, Region};
-use crate::model::RowKey;
+use crate::model::{Delta, RowKey};
 use crate::replica::Replica;
 use crate::replica::region::leaf_of;
 use crate::ring::slot::Token;
 
-/// A row by what its places are found by.
-struct Sought {
-    hash: u128,
-    token: Token,
-}
-
 impl Replica {
     /// Prefetches the cached rows and Merkle leaves of keys that a command is about to use.
     pub fn look_at<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
-        let mut scratch = Vec::with_capacity(128);
-        let mut rows = keys
-            .into_iter()
-            .map(|key| self.sought(db, key, &mut scratch));
+        let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
-            let some: SmallVec<[Sought; AT_ONCE]> = rows.by_ref().take(AT_ONCE).collect();
+            let some: SmallVec<[_; AT_ONCE]> = keys.by_ref().take(AT_ONCE).collect();
             if some.is_empty() {
                 return;
             }
-            self.row_cache
-                .look_at(some.iter().map(|sought| sought.hash));
-            self.look_at_trees(db, &some);
+            self.look_at_keys(db, &some, true);
         }
     }
 
-    fn sought(&self, db: Db, key: &[u8], row: &mut Vec<u8>) -> Sought {
-        let token = Token::of(key);
-        row.clear();
-        RowKey::put_head_at(db, token, key, row);
-        Sought {
-            hash: self.row_cache.hash(row),
-            token,
+    /// Like [`Replica::look_at`], for keys whose tokens are known. Only `writes` need the Merkle leaves.
+    pub fn look_at_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
+        let mut row = Vec::with_capacity(128);
+        for some in keys.chunks(AT_ONCE) {
+            let stats = self.access_stats();
+            black_box(some.iter().fold(0, |seen, it| seen ^ stats.touch(db, it.1)));
+            self.row_cache.look_at(some.iter().map(|(token, key)| {
+                row.clear();
+                RowKey::put_head_at(db, *token, key, &mut row);
+                self.row_cache.hash(&row)
+            }));
+            if writes {
+                self.look_at_trees(some.iter().map(|(token, _)| (db, *token)));
+            }
         }
     }
 
-    /// Prefetches the Merkle hashes that a change of these rows toggles.
-    fn look_at_trees(&self, db: Db, rows: &[Sought]) {
-        let locked = |sought: &Sought| {
-            let region = Region {
-                db,
-                partition: self.partitions.of_token(sought.token),
-            };
-            let state = self.regions.peek(region)?;
-            Some((state, leaf_of(self.partitions, sought.token)))
+    /// Prefetches for a few deltas that are about to be applied: the first row of each.
+    pub fn look_at_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
+        let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
+        let hashes = rows.clone().map(|(_, row)| self.row_cache.hash(row));
+        self.row_cache.look_at(hashes);
+        self.look_at_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
+    }
+
+    /// Prefetches the Merkle hashes that a change of these keys toggles.
+    fn look_at_trees(&self, keys: impl Iterator<Item = (Db, Token)>) {
+        let locked = |(db, token)| {
+            let partition = self.partitions.of_token(token);
+            let state = self.regions.peek(Region { db, partition })?;
+            Some((state, leaf_of(self.partitions, token)))
         };
-        let states: SmallVec<[_; AT_ONCE]> = rows.iter().filter_map(locked).collect();
-        black_box(
-            states
-                .iter()
-                .fold(0, |seen, (state, leaf)| seen ^ state.tree.touch(*leaf)),
-        );
+        let states: SmallVec<[_; AT_ONCE]> = keys.filter_map(locked).collect();
+        let hashes = states.iter().map(|(state, leaf)| state.tree.touch(*leaf));
+        black_box(hashes.fold(0, |seen, hash| seen ^ hash));
     }
 }

@@ -3,7 +3,7 @@
 //! The cache of hot head rows, decoded. Bounded by `maxmemory`; what is not yet committed stays in it, because the store
 //! does not have it.
 //!
-//! The scan at start fills it. As long as it has never had to let go of a row it is *complete*: what it does not have
+//! The scan at start fills it. As long as a shard has never had to let go of a row it is *complete*: what it does not have
 //! does not exist, and neither a read of an absent key nor the first write of a new one asks the store.
 //!
 //! Entries are found by a keyed 128-bit hash of the row key, not by the key: comparing stored keys was half of what a
@@ -17,29 +17,27 @@
 mod ranges;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::hash::{BuildHasher, Hasher};
 use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use quick_cache::unsync::Cache;
-use quick_cache::{Lifecycle, Weighter};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::AccessStats;
 use super::queue_ends::QueueEnd;
 use super::ranks::LARGE;
+use super::row_table::RowTable;
 use crate::base::budget::Budget;
 use crate::base::codec::Reader;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::lanes::Lanes;
 use crate::causality::text::Paged;
-use crate::causality::{Cell, Clock, KeySummary, Payload, Text};
+use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
 use crate::model::look::RowPage;
@@ -50,21 +48,14 @@ use crate::replica::pages::Pages;
 use crate::replica::region::{RegionState, row_hash};
 use crate::storage::{Committer, Space, Store, Ticket};
 
-/// A cell and the submission after which the store has it.
-#[derive(Debug, Clone)]
-struct Entry {
-    cell: Arc<Cell>,
-    ticket: Ticket,
-}
-
 /// The cache of all regions' heads.
 pub struct RowCache {
     /// By the upper half of the hash; a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
     seed: u64,
-    /// Every stored row is in it.
-    complete: Arc<AtomicBool>,
+    /// Bytes that it may hold.
+    capacity: AtomicU64,
     hits: Lanes<AtomicU64>,
     misses: AtomicU64,
     /// How often something was drawn at random.
@@ -79,7 +70,7 @@ pub struct RowCache {
 /// A shard of the cache, aligned to its own CPU cache lines.
 #[repr(align(128))]
 struct Shard {
-    rows: RwLock<Cache<u128, Entry, CellWeight, Folded, Keeper>>,
+    rows: RwLock<RowTable>,
     /// The rows that were removed last, oldest first, each with the submission that removed it.
     removed: Mutex<VecDeque<(u128, Ticket)>>,
 }
@@ -99,8 +90,7 @@ impl Shard {
         {
             removed.pop_front();
             // It may have been written since, and removed once more.
-            let is_gone = |entry: &Entry| entry.cell.is_blank() && entry.ticket <= committed;
-            self.rows.write().remove_if(&hash, is_gone);
+            self.rows.write().remove_blank(hash, committed);
         }
         if removed.capacity() > 8 * removed.len().max(REMOVED_KEPT) {
             removed.shrink_to_fit();
@@ -114,109 +104,24 @@ pub(super) const AT_ONCE: usize = 16;
 /// Most shards: many more than threads that serve.
 const SHARDS: usize = 64;
 
-/// Rows that a shard should hold at least.
-const SHARD_ROWS: usize = 1_000;
-
-/// Bytes that an entry takes: payloads and a flat sum for keys, dots, counts and the table's own.
-#[derive(Debug, Clone)]
-struct CellWeight;
-
-impl Weighter<u128, Entry> for CellWeight {
-    fn weight(&self, _: &u128, entry: &Entry) -> u64 {
-        let versions = entry.cell.versions().iter();
-        ENTRY_BYTES
-            + versions
-                .map(|version| VERSION_BYTES + version.payload.data_len() as u64)
-                .sum::<u64>()
-    }
-}
-
-const ENTRY_BYTES: u64 = 140;
-const VERSION_BYTES: u64 = 120;
-
-/// A hasher for keys that are hashes already: it takes half of their bits.
-#[derive(Debug, Clone, Copy, Default)]
-struct Folded;
-
-impl BuildHasher for Folded {
-    type Hasher = Half;
-
-    fn build_hasher(&self) -> Half {
-        Half(0)
-    }
-}
-
-/// The lower half of the one number that is hashed.
-struct Half(u64);
-
-impl Hasher for Half {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes
-            .first_chunk()
-            .map_or(0, |low| u64::from_ne_bytes(*low));
-    }
-
-    fn write_u128(&mut self, hash: u128) {
-        self.0 = hash as u64;
-    }
-}
-
-/// Keeps in the cache what the store does not have yet, and notes when something has to go.
-#[derive(Clone)]
-struct Keeper {
-    committer: Committer,
-    complete: Arc<AtomicBool>,
-}
-
-impl Lifecycle<u128, Entry> for Keeper {
-    type RequestState = ();
-
-    fn is_pinned(&self, _: &u128, entry: &Entry) -> bool {
-        entry.ticket > self.committer.committed()
-    }
-
-    // Not `on_evict`, which is called for a replaced value as well.
-    fn before_evict(&self, (): &mut (), _: &u128, entry: &mut Entry) {
-        // Called under the lock that a reader of the row takes: it cannot miss the row and still find the cache complete.
-        if !entry.cell.is_blank() {
-            self.complete.store(false, Ordering::Release);
-        }
-    }
-}
+/// Bytes that a shard should hold at least.
+const SHARD_BYTES: u64 = 256 << 10;
 
 impl RowCache {
     /// A cache of about `bytes` bytes in front of what `committer` feeds. It calls itself complete: the caller fills it
     /// with [`RowCache::warm`] before anyone asks.
     pub fn new(bytes: u64, committer: Committer, seed: u64) -> Self {
-        let items = (bytes / (ENTRY_BYTES + VERSION_BYTES + 64)).clamp(1_000, 50_000_000) as usize;
-        let complete = Arc::new(AtomicBool::new(true));
-        let keeper = Keeper {
-            committer: committer.clone(),
-            complete: complete.clone(),
-        };
-        let count = (items / SHARD_ROWS).clamp(1, SHARDS).next_power_of_two();
-        let items = items / count;
-        let bytes = bytes / count as u64;
+        let count = ((bytes / SHARD_BYTES) as usize).clamp(1, SHARDS);
+        let count = count.next_power_of_two();
         let shard = |_| Shard {
-            rows: RwLock::new(Cache::with(
-                items,
-                bytes,
-                CellWeight,
-                Folded,
-                keeper.clone(),
-            )),
+            rows: RwLock::new(RowTable::new(bytes / count as u64)),
             removed: Mutex::default(),
         };
-        let shards = (0..count).map(shard).collect();
         RowCache {
-            shards,
+            shards: (0..count).map(shard).collect(),
             committer,
             seed,
-            complete,
+            capacity: bytes.into(),
             hits: Lanes::default(),
             misses: AtomicU64::new(0),
             draws: AtomicU64::new(0),
@@ -241,10 +146,12 @@ impl RowCache {
         *self.compact_limits.write() = limits;
     }
 
-    /// Takes in a stored row, as long as all of them fit.
+    /// Takes in a stored row, as long as all of its shard fit.
     pub fn warm(&self, row: &Bytes, cell: &Arc<Cell>) {
-        if self.is_complete() {
-            self.put(row, cell.clone(), Ticket(0));
+        let hash = self.hash(row);
+        let has_lost = |shard: &Shard| shard.rows.read().has_lost();
+        if !self.shard(hash).is_some_and(has_lost) {
+            self.put_at(hash, cell.clone(), Ticket(0));
         }
     }
 
@@ -258,9 +165,10 @@ impl RowCache {
         // Without a ticket a blank cell says that a reader found nothing.
         let is_removal = cell.is_blank() && ticket > Ticket(0);
         if let Some(shard) = self.shard(hash) {
-            shard.rows.write().insert(hash, Entry { cell, ticket });
+            let committed = self.committer.committed();
+            shard.rows.write().put(hash, cell, ticket, committed);
             if is_removal {
-                shard.note_removed(hash, ticket, self.committer.committed());
+                shard.note_removed(hash, ticket, committed);
             }
         }
     }
@@ -270,24 +178,18 @@ impl RowCache {
     pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
         let locked = |hash: u128| Some((hash, self.shard(hash)?.rows.try_read()?));
         let shards: SmallVec<[_; AT_ONCE]> = hashes.filter_map(locked).collect();
-        let entries: SmallVec<[&Entry; AT_ONCE]> = shards
-            .iter()
-            .filter_map(|(hash, shard)| shard.peek(hash))
-            .collect();
-        let seen = entries
-            .iter()
-            .filter_map(|entry| entry.cell.versions().first());
-        black_box(seen.fold(0, |seen, version| seen ^ version.dot.counter));
-        let values =
-            entries
-                .iter()
-                .filter_map(|entry| match &entry.cell.versions().first()?.payload {
-                    Payload::Value(value) => {
-                        value.data.whole().first().zip(value.data.whole().last())
-                    }
-                    _ => None,
-                });
-        black_box(values.fold(0, |seen, (first, last)| seen ^ first ^ last));
+        // No step branches on what it loads, or a wrong guess would cancel the loads behind it.
+        let places = shards.iter().map(|(hash, shard)| shard.touch(*hash));
+        black_box(places.fold(0, |seen, place| seen ^ place));
+        let cells = shards.iter().filter_map(|(hash, shard)| shard.peek(*hash));
+        let cells: SmallVec<[&Arc<Cell>; AT_ONCE]> = cells.collect();
+        let touch = |cell: &Arc<Cell>| Arc::strong_count(cell) ^ cell.touch();
+        black_box(cells.iter().fold(0, |seen, cell| seen ^ touch(cell)));
+        let values = cells.iter().filter_map(|cell| {
+            let value = cell.versions().first()?.payload.text()?.whole();
+            Some(value.first()? ^ value.get(value.len() / 2)? ^ value.last()?)
+        });
+        black_box(values.fold(0, |seen, value| seen ^ value));
     }
 
     fn shard(&self, hash: u128) -> Option<&Shard> {
@@ -300,11 +202,6 @@ impl RowCache {
         xxh3_128_with_seed(row, self.seed)
     }
 
-    /// Whether every stored row is in it.
-    pub fn is_complete(&self) -> bool {
-        self.complete.load(Ordering::Acquire)
-    }
-
     /// Bytes in use, as weighed.
     pub fn weight(&self) -> u64 {
         self.shards
@@ -315,10 +212,17 @@ impl RowCache {
 
     /// Changes how many bytes it may hold.
     pub fn resize(&self, bytes: u64) {
+        self.capacity.store(bytes, Ordering::Relaxed);
         let bytes = bytes / self.shards.len() as u64;
-        self.shards
-            .iter()
-            .for_each(|shard| shard.rows.write().set_capacity(bytes));
+        for shard in &self.shards {
+            let committed = self.committer.committed();
+            shard.rows.write().set_capacity(bytes, committed);
+        }
+    }
+
+    /// How many bytes it may hold.
+    pub fn capacity(&self) -> u64 {
+        self.capacity.load(Ordering::Relaxed)
     }
 
     /// Point reads that were answered from memory since the start.
@@ -360,16 +264,18 @@ impl RowCache {
         let Some(shard) = self.shard(hash) else {
             return read_stored(store, row);
         };
-        let known = shard.rows.read().get(&hash).cloned();
-        if let Some(entry) = known {
+        let rows = shard.rows.read();
+        let (known, is_complete) = (rows.get(hash), !rows.has_lost());
+        drop(rows);
+        if let Some((cell, ticket)) = known {
             // After a failure nobody may see what the store never got.
-            if self.committer.has_failed() && entry.ticket > self.committer.committed() {
+            if self.committer.has_failed() && ticket > self.committer.committed() {
                 return read_stored(store, row);
             }
             self.found();
-            return Ok(entry.cell);
+            return Ok(cell);
         }
-        if self.is_complete() {
+        if is_complete {
             self.found();
             return Ok(Arc::default());
         }
@@ -649,12 +555,16 @@ pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
 mod tests {
     use super::*;
     use crate::base::id::ActorId;
-    use crate::causality::{Dot, Stamp, Value, Version};
+    use crate::causality::{Dot, Payload, Stamp, Value, Version};
     use crate::storage::{MemoryStore, SyncPolicy};
 
     fn cache(bytes: u64) -> RowCache {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::No).unwrap();
         RowCache::new(bytes, committer, 7)
+    }
+
+    fn is_complete(cache: &RowCache) -> bool {
+        !cache.shards.iter().any(|it| it.rows.read().has_lost())
     }
 
     fn cell(counter: u64) -> Arc<Cell> {
@@ -670,9 +580,9 @@ mod tests {
     fn a_cache_is_complete_while_rows_are_only_replaced_and_no_longer_once_one_had_to_go() {
         let cache = cache(1 << 20);
         (0..1_000u64).for_each(|n| cache.put(&[n as u8], cell(n), Ticket(0)));
-        assert!(cache.is_complete());
+        assert!(is_complete(&cache));
         (0..20_000u64).for_each(|n| cache.put(&n.to_be_bytes(), cell(n), Ticket(0)));
-        assert!(!cache.is_complete());
+        assert!(!is_complete(&cache));
         assert!(cache.weight() <= 1 << 20);
     }
 
@@ -681,21 +591,22 @@ mod tests {
         let cache = cache(1 << 20);
         let shard = &cache.shards[0];
         let remove = |hash: u128, ticket, committed| {
-            let entry = Entry {
-                cell: Arc::default(),
-                ticket: Ticket(ticket),
-            };
-            shard.rows.write().insert(hash, entry);
-            shard.note_removed(hash, Ticket(ticket), Ticket(committed));
+            let (ticket, committed) = (Ticket(ticket), Ticket(committed));
+            shard
+                .rows
+                .write()
+                .put(hash, Arc::default(), ticket, committed);
+            shard.note_removed(hash, ticket, committed);
         };
         (0..100).for_each(|hash| remove(hash, 1, 0));
-        assert_eq!(shard.rows.read().len(), 100, "the store still has them");
+        let has = |hash| shard.rows.read().peek(hash).is_some();
+        assert!((0..100).all(has), "the store still has them");
         cache.put_at(0, cell(1), Ticket(1));
         remove(1, 2, 0);
         remove(100, 2, 1);
-        let held = [0, 1, 2].map(|hash| shard.rows.read().peek(&hash).is_some());
+        let held = [0, 1, 2].map(has);
         assert_eq!(held, [true, true, false]);
-        assert!(cache.is_complete());
+        assert!(is_complete(&cache));
     }
 
     #[test]

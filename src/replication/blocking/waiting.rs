@@ -112,7 +112,7 @@ impl Waiters {
                     this.core.committed(finished, ticket).await
                 })
             }
-            Started::Later(later) => Box::pin(async move {
+            Started::Later(later) | Started::Replicating(later) => Box::pin(async move {
                 let finished = later.await;
                 this.serve(wanted, !waits).await;
                 finished

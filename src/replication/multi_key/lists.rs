@@ -27,7 +27,7 @@ impl Coordinator {
             return Ok(
                 match self.start_in(self.region_of(task.db, b""), task.clone()) {
                     Started::Done(finished) | Started::Committed(finished, _) => finished,
-                    Started::Later(later) => later.await,
+                    Started::Later(later) | Started::Replicating(later) => later.await,
                 },
             );
         }

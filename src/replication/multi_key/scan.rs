@@ -40,7 +40,7 @@ struct Clearing {
     delta: Delta,
     under: Under,
     ticket: Ticket,
-    fan_out: FanOut,
+    fan_out: Box<FanOut>,
 }
 
 /// Which partitions a sweep goes over.
@@ -522,7 +522,7 @@ impl Coordinator {
                 .map_err(|fault| fault.to_string())?;
             match cleared {
                 Some((ticket, (delta, mut fan_out))) => {
-                    fan_out.commit_here(self, self.replica_slot_here(&replica_slots), ticket);
+                    fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
                     clearing.push(Clearing {
                         delta,
                         under,
@@ -590,7 +590,7 @@ impl Coordinator {
                 one.fan_out =
                     self.replicate_to_slots(&replica_slots, one.delta.clone(), one.under, false);
                 one.fan_out
-                    .commit_here(self, self.replica_slot_here(&replica_slots), one.ticket);
+                    .commit_here(self.replica_slot_here(&replica_slots), one.ticket);
             }
             clearing = short;
         }

@@ -85,7 +85,7 @@ impl Coordinator {
                     split.done[part] = finished;
                     split.ticket = split.ticket.max(Some(ticket));
                 }
-                Started::Later(waiting) => {
+                Started::Later(waiting) | Started::Replicating(waiting) => {
                     later.push(waiting.map(move |finished| (part, finished)))
                 }
             }
@@ -101,7 +101,7 @@ impl Coordinator {
             match split.finish() {
                 Started::Committed(finished, ticket) => this.committed(finished, ticket).await,
                 Started::Done(finished) => finished,
-                Started::Later(later) => later.await,
+                Started::Later(later) | Started::Replicating(later) => later.await,
             }
         }))
     }

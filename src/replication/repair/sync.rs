@@ -22,6 +22,7 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
+use crate::replication::lease::HeldLeases;
 use crate::replication::transfer::{TransferError, Transfers};
 use crate::replication::write::term::HeldTerms;
 use crate::replication::{CoordinatorCore, GrantedTerm};
@@ -98,6 +99,7 @@ impl From<TransferError> for SyncError {
 pub struct Syncs {
     pub(super) core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
+    leases: Arc<HeldLeases>,
     transfers: Arc<Transfers>,
 }
 
@@ -105,11 +107,13 @@ impl Syncs {
     pub(in crate::replication) fn new(
         core: &Arc<CoordinatorCore>,
         terms: &Arc<HeldTerms>,
+        leases: &Arc<HeldLeases>,
         transfers: &Arc<Transfers>,
     ) -> Syncs {
         Syncs {
             core: core.clone(),
             terms: terms.clone(),
+            leases: leases.clone(),
             transfers: transfers.clone(),
         }
     }
@@ -243,6 +247,7 @@ impl Syncs {
             partitions: Vec::new(),
             ended: None,
         };
+        let mark = self.leases.mark();
         for chunk in partitions.chunks(ROOTS_AT_ONCE) {
             if let Err(error) = self.sync_some(peer, chunk, also, work, &mut pulled).await {
                 pulled.ended = Some(error);
@@ -250,6 +255,9 @@ impl Syncs {
                     break;
                 }
             }
+        }
+        if pulled.votes {
+            self.leases.note_pulled(peer, &pulled.partitions, mark);
         }
         pulled
     }

@@ -8,15 +8,18 @@
 //!                    └─▶ deposed, or a conflict: the coordinator must think again
 //! ```
 //!
+//! A small delta goes to an owner in its [stream](crate::replication::change_stream). While that is on time, a fan-out has no call,
+//! timer or task of its own.
+//!
 //! A slow owner and its stand-in may both get the delta, which is harmless: W counts distinct nodes. If the nodes that
 //! have it are in fewer than `write-zones` zones, a stand-in of a missing zone gets it too.
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::{BoxFuture, FutureExt};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
@@ -24,20 +27,46 @@ use super::term::SlowWrite;
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use crate::cluster::{ClusterView, Health, STREAMS};
 use crate::env::CallError;
 use crate::metrics;
 use crate::model::Delta;
-use crate::peer::{Request, Response};
+use crate::peer::{Exception, Request, Response};
 use crate::replication::Coordinator;
+use crate::replication::change_stream::{Delivery, Receipt};
+use crate::replication::load::Entered;
 use crate::replication::quorum::Need;
 use crate::replication::trace::{self, Step};
-use crate::storage::Ticket;
+use crate::storage::{CommitWait, Ticket};
+
+/// A delta with more rows would hold up the others of its batch.
+const STREAMED_ROWS: usize = 256;
 
 /// A short list of nodes.
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
-/// What a replica slot said.
-type Said = (ReplicaSlot, Result<Response, CallError>);
+/// What a replica has made of a delta: it is stored, unless there is an exception.
+type Said = Result<Option<Exception>, CallError>;
+
+/// How a replica's answer will come.
+enum Expected {
+    /// With its batch of the stream.
+    Streamed(Receipt),
+    /// By a call of its own.
+    Called(Call),
+    /// It is this node's own commit.
+    Committed(Ticket, CommitWait),
+}
+
+/// What a look at the expected answers came to.
+enum Polled {
+    /// The replica at this place of those that are pending has answered.
+    Answer(usize, Said),
+    /// None has, but a batch will wake the task in time, by its answer or by being late.
+    Timely,
+    /// None has, and only a timer of the caller's would end the wait.
+    Unwatched,
+}
 
 /// The term and flags with which a delta is sent.
 #[derive(Debug, Clone, Copy)]
@@ -63,9 +92,8 @@ pub(in crate::replication) struct FanOut {
     slow: Option<SlowWrite>,
     conditional: bool,
     stand_ins_look: bool,
-    asked: FuturesUnordered<BoxFuture<'static, Said>>,
     /// The replicas that have not answered yet.
-    pending: SmallVec<[ReplicaSlot; 4]>,
+    pending: SmallVec<[(ReplicaSlot, Expected); 3]>,
     /// The nodes that were sent the delta or have it: none gets it twice.
     used: Nodes,
     /// The nodes that a stand-in has replaced: once is enough.
@@ -75,8 +103,8 @@ pub(in crate::replication) struct FanOut {
     /// How many owners there are on each side: see [`ReplicaSlots::owners`].
     owners: [usize; 2],
     began: Instant,
-    /// When those that have not answered are late.
-    late_at: Instant,
+    /// When those that have not answered are late; known once a timer is needed.
+    late_at: Option<Instant>,
     hurried: bool,
     /// The latest term that a replica named.
     deposed: Option<Term>,
@@ -103,135 +131,147 @@ impl Coordinator {
         delta: Delta,
         under: Under,
         conditional: bool,
-    ) -> FanOut {
-        let me = self.view.load().me;
-        let now = Instant::now();
+    ) -> Box<FanOut> {
+        let view = self.view.load();
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
         }
         let is_large = self.transfers.is_large(&delta);
-        let slow = (is_large || delta.large_texts().next().is_some())
-            .then(|| self.terms.slow_write(delta.region.partition));
+        let is_slow = is_large || delta.large_texts().next().is_some();
+        let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= STREAMED_ROWS;
+        let slow = is_slow.then(|| self.terms.slow_write(delta.region.partition));
         let mut request = Request::Apply {
             delta,
             term: under.term,
             conditional,
             exact: under.exact,
         };
-        let owners = replica_slots
-            .iter()
-            .filter(|replica_slot| replica_slot.node != me && replica_slot.stands_in_for.is_none());
-        let calls: SmallVec<[(ReplicaSlot, _); 4]> = owners
-            .map(|replica_slot| {
-                if let Request::Apply {
-                    conditional: looks, ..
-                } = &mut request
-                {
-                    // Any rival write shares an owner in force with this one. The others may still
-                    // hold rows of an earlier ownership, and would report conflicts that are none.
-                    *looks = conditional && replica_slot.roles[0] != QuorumRole::Neither;
-                }
-                (
-                    *replica_slot,
-                    self.transfers.call(replica_slot.node, &request),
-                )
-            })
-            .collect();
-        let mut fan_out = FanOut {
+        let others = || replica_slots.iter().filter(|it| it.node != view.me);
+        let mut pending = SmallVec::new();
+        for owner in others().filter(|it| it.stands_in_for.is_none()) {
+            if let Request::Apply {
+                conditional: looks, ..
+            } = &mut request
+            {
+                // Any rival write shares an owner in force with this one. The others may still
+                // hold rows of an earlier ownership, and would report conflicts that are none.
+                *looks = conditional && owner.roles[0] != QuorumRole::Neither;
+            }
+            let expected = if is_small && takes_a_stream(&view, owner.node) {
+                Expected::Streamed(self.streams.send(owner.node, &request))
+            } else {
+                Expected::Called(self.transfers.call(owner.node, &request))
+            };
+            pending.push((*owner, expected));
+        }
+        let mut fan_out = Box::new(FanOut {
             delta: delta_in(request),
             is_large,
             slow,
             conditional,
             stand_ins_look: conditional && under.stand_ins_look,
-            asked: FuturesUnordered::new(),
-            pending: SmallVec::new(),
-            used: SmallVec::new(),
+            pending,
+            used: replica_slots.iter().map(|it| it.node).collect(),
             replaced: SmallVec::new(),
             stored: SmallVec::new(),
             owners: replica_slots.owners,
-            began: now,
-            late_at: now,
+            began: Instant::now(),
+            late_at: None,
             hurried: false,
             deposed: None,
             conflicts: SmallVec::new(),
-        };
-        fan_out.used.push(me);
-        trace::note(Step::Tells(
-            replica_slots
-                .iter()
-                .filter(|replica_slot| replica_slot.node != me)
-                .count(),
-        ));
-        calls
-            .into_iter()
-            .for_each(|(replica_slot, call)| fan_out.await_answer(replica_slot, call));
-        for replica_slot in replica_slots
-            .iter()
-            .filter(|replica_slot| replica_slot.node != me)
-        {
+        });
+        trace::note(Step::Tells(others().count()));
+        for replica_slot in others() {
             if let Some(owner) = replica_slot.stands_in_for {
                 fan_out.keep(self, *replica_slot, owner);
             }
         }
-        let late = fan_out
-            .pending
-            .iter()
-            .map(|replica_slot| self.peer_latencies.give_up_after(replica_slot.node))
-            .max();
-        let late = late.map(|late| if is_large { self.timeout } else { late });
-        // There must be time left for the stand-in.
-        fan_out.late_at = now + late.unwrap_or(Duration::ZERO).min(self.timeout / 2);
         fan_out
     }
 
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
     /// stand-in.
-    pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: FanOut) {
+    pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
         fan_out.release_term();
         // What is dropped here, a sync heals.
         if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
             return self.drop_aside(fan_out);
         }
-        if fan_out.pending.is_empty() {
-            return;
+        let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
+        let view = self.view.load();
+        let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
+        // How long a call takes, and whether it fails, says something about its peer.
+        let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
+        if is_watched
+            && !fan_out.pending.is_empty()
+            && let Some(entered) = self.behind.enter(fan_out.delta.weight())
+        {
+            self.clone().follow(fan_out, entered);
         }
-        let Some(entered) = self.behind.enter(fan_out.delta.weight()) else {
-            return;
-        };
-        let this = self.clone();
-        self.env.spawn(Box::pin(async move {
-            let deadline = fan_out.began + this.timeout;
+    }
+
+    /// Leaves a fan-out with a batch that is on time, or else with a task.
+    fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Entered) {
+        let mut context = Context::from_waker(Waker::noop());
+        while fan_out.is_only_streamed() {
+            match fan_out.poll(&self, false, &mut context) {
+                Polled::Answer(at, said) => fan_out.take(&self, at, said),
+                Polled::Timely => {
+                    if let Some(receipt) = fan_out.first_receipt() {
+                        receipt.then(move || self.follow_once_more(fan_out, entered));
+                    }
+                    return;
+                }
+                Polled::Unwatched => break,
+            }
+        }
+        if !fan_out.pending.is_empty() {
+            self.follow_in_a_task(fan_out, entered);
+        }
+    }
+
+    /// The first receipt has news. If that is no answer, it is late.
+    fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Entered) {
+        let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
+        match delivery {
+            Some(Delivery::Late) => self.follow_in_a_task(fan_out, entered),
+            _ => self.follow(fan_out, entered),
+        }
+    }
+
+    fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Entered) {
+        self.env.clone().spawn(Box::pin(async move {
+            let deadline = fan_out.began + self.timeout;
             // Nobody waits any more: there is time to wait for replicas that are only slow.
             fan_out.hurried = true;
-            while let FanOutResult::Doubted = fan_out.await_acks(&this, Need::MORE, deadline).await
+            while let FanOutResult::Doubted = fan_out.await_acks(&self, Need::MORE, deadline).await
             {
                 fan_out.acquit();
             }
-            fan_out.hurry(&this);
+            fan_out.hurry(&self);
             drop(entered);
         }));
     }
+}
+
+/// A node that catches up has gaps, and would delay one change after the other.
+fn takes_a_stream(view: &ClusterView, node: NodeId) -> bool {
+    let standing = view.nodes.get(&node);
+    standing.is_some_and(|it| it.member.features & STREAMS != 0 && it.health == Health::WELL)
+        && view.can(view.me, STREAMS)
 }
 
 impl FanOut {
     /// This node's own commit, which counts as what its replica slot does.
     pub(in crate::replication) fn commit_here(
         &mut self,
-        coordinator: &Coordinator,
         replica_slot: ReplicaSlot,
         ticket: Ticket,
     ) {
-        let committer = coordinator.replica.committer().clone();
-        self.pending.push(replica_slot);
-        self.asked.push(Box::pin(async move {
-            let stored = committer.wait(ticket).await;
-            (
-                replica_slot,
-                stored
-                    .map(|()| Response::Done)
-                    .map_err(|_| CallError::NoAnswer),
-            )
-        }));
+        let expected = Expected::Committed(ticket, CommitWait::default());
+        self.used.push(replica_slot.node);
+        self.pending.insert(0, (replica_slot, expected));
     }
 
     /// Waits until as many replicas that count have it as are needed, or one reports a later term
@@ -251,16 +291,34 @@ impl FanOut {
             if enough && (need.zones <= 1 || !self.reach_zones(coordinator, need)) {
                 return FanOutResult::Enough;
             }
+            if self.pending.is_empty() {
+                return FanOutResult::Short;
+            }
+            let awaits_commit = self.stored.len() + 1 >= need.replicas;
+            let timely = poll_fn(
+                |context| match self.poll(coordinator, awaits_commit, context) {
+                    Polled::Answer(at, said) => Poll::Ready(Some((at, said))),
+                    Polled::Timely => Poll::Pending,
+                    Polled::Unwatched => Poll::Ready(None),
+                },
+            );
+            if let Some((at, said)) = timely.await {
+                self.take(coordinator, at, said);
+                continue;
+            }
             let until = if self.hurried {
                 deadline
             } else {
-                self.late_at.min(deadline)
+                self.late_at(coordinator).min(deadline)
             };
-            match timeout_at(until, self.asked.next()).await {
-                Ok(Some(said)) => self.take(coordinator, said),
-                Ok(None) => return FanOutResult::Short,
+            let answer = poll_fn(|context| match self.poll(coordinator, true, context) {
+                Polled::Answer(at, said) => Poll::Ready((at, said)),
+                _ => Poll::Pending,
+            });
+            match Box::pin(timeout_at(until, answer)).await {
+                Ok((at, said)) => self.take(coordinator, at, said),
                 Err(_) if until < deadline => match progress.later(region) {
-                    Some(later) if self.is_large => self.late_at = later,
+                    Some(later) if self.is_large => self.late_at = Some(later),
                     _ => self.hurry(coordinator),
                 },
                 Err(_) => match progress.later(region) {
@@ -271,6 +329,63 @@ impl FanOut {
         }
     }
 
+    /// Looks for an answer. This node's commit is only waited for if it `awaits_commit`: a batch of the stream leads it.
+    fn poll(
+        &mut self,
+        coordinator: &Coordinator,
+        awaits_commit: bool,
+        context: &mut Context<'_>,
+    ) -> Polled {
+        let (committer, mut polled) = (coordinator.replica.committer(), Polled::Unwatched);
+        for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
+            let said = match expected {
+                Expected::Streamed(receipt) => match receipt.delivery(context.waker()) {
+                    Delivery::Answered(said) => Poll::Ready(said),
+                    Delivery::Timely => {
+                        polled = Polled::Timely;
+                        Poll::Pending
+                    }
+                    Delivery::Late => Poll::Pending,
+                },
+                Expected::Called(call) => call.poll_unpin(context).map_ok(|it| Exception::of(&it)),
+                Expected::Committed(ticket, wait)
+                    if awaits_commit || *ticket <= committer.committed() =>
+                {
+                    let stored = committer.poll_committed(*ticket, wait, context);
+                    stored.map_ok(|()| None).map_err(|_| CallError::NoAnswer)
+                }
+                Expected::Committed(..) => Poll::Pending,
+            };
+            if let Poll::Ready(said) = said {
+                return Polled::Answer(at, said);
+            }
+        }
+        polled
+    }
+
+    fn late_at(&mut self, coordinator: &Coordinator) -> Instant {
+        let peers = self.pending.iter();
+        let peers = peers.filter(|(_, expected)| !matches!(expected, Expected::Committed(..)));
+        let late = peers.map(|(it, _)| coordinator.peer_latencies.give_up_after(it.node));
+        let late = late.max().unwrap_or(Duration::ZERO);
+        // There must be time left for the stand-in.
+        let most = coordinator.timeout / 2;
+        let late = if self.is_large { most } else { late.min(most) };
+        *self.late_at.get_or_insert(self.began + late)
+    }
+
+    fn is_only_streamed(&self) -> bool {
+        let mut expected = self.pending.iter().map(|(_, expected)| expected);
+        !expected.any(|expected| matches!(expected, Expected::Called(_)))
+    }
+
+    fn first_receipt(&self) -> Option<Receipt> {
+        self.pending.iter().find_map(|it| match &it.1 {
+            Expected::Streamed(receipt) => Some(receipt.clone()),
+            _ => None,
+        })
+    }
+
     /// Whether the delta is in too few zones. If it was sent to no node of a zone, a stand-in there
     /// keeps it for an owner of that zone.
     fn reach_zones(&mut self, coordinator: &Coordinator, need: Need) -> bool {
@@ -279,8 +394,8 @@ impl FanOut {
         if need.lacks_zones(&view, region, &self.stored).is_none() {
             return false;
         }
-        let told: SmallVec<[ReplicaSlot; 8]> =
-            self.stored.iter().chain(&self.pending).copied().collect();
+        let pending = self.pending.iter().map(|(replica_slot, _)| replica_slot);
+        let told: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
         if !need.strict && need.lacks_zones(&view, region, &told).is_some() {
             let mut reached = view.zones_of(told.iter().map(|replica_slot| replica_slot.node));
             for owner in view
@@ -312,7 +427,9 @@ impl FanOut {
 
     /// The replicas that have not answered yet.
     pub(super) fn waited_for(&self) -> impl Iterator<Item = NodeId> {
-        self.pending.iter().map(|replica_slot| replica_slot.node)
+        self.pending
+            .iter()
+            .map(|(replica_slot, _)| replica_slot.node)
     }
 
     /// No client waits for it any more, so no new coordinator has to.
@@ -365,35 +482,31 @@ impl FanOut {
             conditional: self.stand_ins_look,
         };
         let call = coordinator.transfers.call(replica_slot.node, &request);
-        self.await_answer(replica_slot, call);
-    }
-
-    fn await_answer(&mut self, replica_slot: ReplicaSlot, call: Call) {
         self.used.push(replica_slot.node);
-        self.pending.push(replica_slot);
-        self.asked
-            .push(Box::pin(async move { (replica_slot, call.await) }));
+        self.pending.push((replica_slot, Expected::Called(call)));
     }
 
-    fn take(&mut self, coordinator: &Coordinator, (replica_slot, said): Said) {
-        self.pending
-            .retain(|pending| pending.node != replica_slot.node);
-        let me = coordinator.view.load().me;
-        if said.is_ok() && replica_slot.node != me && !self.is_large {
-            coordinator
-                .peer_latencies
-                .note(replica_slot.node, self.began.elapsed());
+    /// Takes in the answer of the replica at a place of those that are pending.
+    fn take(&mut self, coordinator: &Coordinator, at: usize, said: Said) {
+        let (replica_slot, expected) = self.pending.remove(at);
+        let node = replica_slot.node;
+        if let Ok(Some(Exception::Delayed(number))) = said {
+            let call = coordinator.env.call(node, &Request::Delayed(number));
+            return self.pending.push((replica_slot, Expected::Called(call)));
         }
-        trace::note(match said {
-            Ok(Response::Done) if replica_slot.node == me => Step::Stored,
-            Ok(Response::Done) => Step::Has(replica_slot.node, replica_slot.stands_in_for),
-            _ => Step::Refused(replica_slot.node),
+        if said.is_ok() && matches!(expected, Expected::Called(_)) && !self.is_large {
+            coordinator.peer_latencies.note(node, self.began.elapsed());
+        }
+        trace::note(match (said, expected) {
+            (Ok(None), Expected::Committed(..)) => Step::Stored,
+            (Ok(None), _) => Step::Has(node, replica_slot.stands_in_for),
+            _ => Step::Refused(node),
         });
         match said {
-            Ok(Response::Done) => self.stored.push(replica_slot),
-            Ok(Response::Deposed(term)) => self.depose(term),
-            Ok(Response::Conflict) => self.conflicts.push(replica_slot.node),
-            Ok(Response::NonVoting) => {
+            Ok(None) => self.stored.push(replica_slot),
+            Ok(Some(Exception::Deposed(term))) => self.depose(term),
+            Ok(Some(Exception::Conflict)) => self.conflicts.push(node),
+            Ok(Some(Exception::NonVoting)) => {
                 self.stored.push(ReplicaSlot {
                     votes: false,
                     ..replica_slot
@@ -413,12 +526,9 @@ impl FanOut {
     fn hurry(&mut self, coordinator: &Coordinator) {
         self.hurried = true;
         let me = coordinator.view.load().me;
-        for replica_slot in self
-            .pending
-            .clone()
-            .into_iter()
-            .filter(|replica_slot| replica_slot.node != me)
-        {
+        let pending = self.pending.iter().map(|(replica_slot, _)| *replica_slot);
+        let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
+        for replica_slot in late {
             self.replace(coordinator, replica_slot);
         }
     }

@@ -7,8 +7,8 @@
 //!                    └──────────────────────────┘
 //! ```
 //!
-//! A strict command that changed nothing is answered only after the owners have confirmed the term and W of them have
-//! what it found, which may come from an unacknowledged write. If they knew more, it is evaluated again.
+//! A strict command that changed nothing is answered only after W owners have what it found, which may come from an
+//! unacknowledged write, and have confirmed the term. If they knew more, it is evaluated again.
 //!
 //! Right after the view has changed, a write that finds too few replicas waits for the next view, a quarter of
 //! `peer-timeout-ms` at most. At other times it is refused at once.
@@ -25,7 +25,6 @@ use std::cell::Cell;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use smallvec::SmallVec;
 use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use self::fan_out::{FanOut, FanOutResult, Nodes, Under};
@@ -57,6 +56,9 @@ const GIVEN_UP_FOR: u32 = 10;
 /// How often to look whether a command that waits may go on.
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// A change that is committed here, with its fan-out.
+type Replicated = Commit<Box<FanOut>>;
+
 /// A write on its way.
 pub(super) struct Writing {
     pub region: Region,
@@ -84,7 +86,7 @@ pub(super) struct Attempt {
     pub last: Dot,
     /// It ended counters' runs, whose sums only its reply tells.
     pub took_sums: bool,
-    pub fan_out: FanOut,
+    pub fan_out: Box<FanOut>,
 }
 
 impl Coordinator {
@@ -151,15 +153,12 @@ impl Coordinator {
         };
         let this = self.clone();
         match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
-            Ok((_, Some(attempt))) => {
-                Started::Later(Box::pin(
-                    async move { this.conclude(writing, attempt).await },
-                ))
+            Ok((_, Some(attempt))) if writing.task.is_followed => {
+                Started::Replicating(Box::pin(this.conclude(writing, attempt)))
             }
+            Ok((_, Some(attempt))) => Started::Later(Box::pin(this.conclude(writing, attempt))),
             Ok((reply, None)) if need.strict => {
-                Started::Later(Box::pin(
-                    async move { this.confirm(writing, reply, term).await },
-                ))
+                Started::Later(Box::pin(this.found(writing, reply, term)))
             }
             Ok((reply, None)) => Started::Done(self.finished(&writing, reply, None, [])),
             Err(error) => Started::Done(error.into_reply().into()),
@@ -236,7 +235,8 @@ impl Coordinator {
     }
 
     /// A coordinator that is not authoritative may lack what a quorum has: it claims a term, asks, and only then evaluates.
-    pub(super) async fn write_after_asking(self: Arc<Self>, writing: Writing) -> Finished {
+    pub(super) async fn write_after_asking(self: Arc<Self>, mut writing: Writing) -> Finished {
+        writing.task.is_followed = false;
         self.await_dots(writing.deadline).await;
         if let Err(why) = self.await_replica_slots(&writing).await {
             return self.too_few(why);
@@ -260,7 +260,7 @@ impl Coordinator {
         };
         match self.done_before(&writing).await {
             Ok(None) => {}
-            Ok(Some(reply)) => return self.found(writing, reply).await,
+            Ok(Some(reply)) => return self.found(writing, reply, term).await,
             // The sender tries again until it gets an answer, or gives up.
             Err(why) => return Finished::not_done(why),
         }
@@ -276,7 +276,7 @@ impl Coordinator {
         };
         match self.evaluate(&writing, &replica_slots, term, check) {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
-            Ok((reply, None)) => self.found(writing, reply).await,
+            Ok((reply, None)) => self.found(writing, reply, term).await,
             Err(_) if !is_vetted => self.decide_again(writing).await,
             Err(error) => error.into_reply().into(),
         }
@@ -319,12 +319,13 @@ impl Coordinator {
         self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
     }
 
-    /// Waits until this node may issue dots, leaving a quarter of a timeout before `deadline`.
+    /// Waits until this node may issue dots and claim terms, leaving a quarter of a timeout before `deadline`.
     /// After a start, or a doubt about the actor, it soon may or sees another coordinator, so a
     /// command waits rather than fails.
     async fn await_dots(&self, deadline: Instant) {
         let latest = deadline.checked_sub(self.timeout / 4).unwrap_or(deadline);
-        while !self.may_give_dots() && Instant::now() < latest {
+        let may_write = || self.may_give_dots() && !self.given_leases.may_have_forgotten();
+        while !may_write() && Instant::now() < latest {
             sleep(PAUSE).await;
         }
     }
@@ -532,7 +533,7 @@ impl Coordinator {
         replica_slots: &ReplicaSlots,
         term: Term,
         reply: Reply,
-        commit: Option<Commit<FanOut>>,
+        commit: Option<Replicated>,
     ) -> (Reply, Option<Attempt>) {
         let Some(Commit {
             last,
@@ -544,7 +545,7 @@ impl Coordinator {
         else {
             return (reply, None);
         };
-        fan_out.commit_here(self, self.replica_slot_here(replica_slots), ticket);
+        fan_out.commit_here(self.replica_slot_here(replica_slots), ticket);
         self.doubt_if_deposed(region, term, &mut fan_out);
         (
             reply.clone(),
@@ -588,7 +589,7 @@ impl Coordinator {
         delta: Delta,
         under: Under,
         conditional: bool,
-    ) -> FanOut {
+    ) -> Box<FanOut> {
         if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
             // If the hint cannot be stored, handing off the region delivers the change.
             let _ = self
@@ -656,15 +657,16 @@ impl Coordinator {
             fan_out,
             ..
         } = attempt;
-        let stored: SmallVec<[ReplicaSlot; 4]> = fan_out.stored().iter().copied().collect();
         fan_out
             .waited_for()
             .for_each(|node| trace::note(Step::Leaves(node)));
         trace::note(Step::Enough(fan_out.have(0, strict)));
         metrics::write_waited(replicas, fan_out.took());
-        self.note_acknowledged(&stored);
+        self.note_acknowledged(fan_out.stored());
+        let stored = fan_out.stored().iter().copied();
+        let finished = self.finished(&writing, reply, Some(last), stored);
         self.finish_fan_out(fan_out);
-        self.finished(&writing, reply, Some(last), stored)
+        finished
     }
 
     fn note_acknowledged(&self, stored: &[ReplicaSlot]) {

@@ -21,9 +21,9 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::fan_out::{FanOut, Under};
+use super::fan_out::Under;
 use super::strict::{Gone, Told, remembered};
-use super::{Attempt, Writing};
+use super::{Attempt, Replicated, Writing};
 use crate::base::id::{Region, Term};
 use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
@@ -32,7 +32,6 @@ use crate::commands::core::handling::Mark;
 use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
-use crate::replica::Commit;
 use crate::replication::Coordinator;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::script;
@@ -119,7 +118,8 @@ impl Coordinator {
             Some(dots) => self.is_built_on(region, &dots, attempt.term).await,
             None => false,
         };
-        *attempt = match self.judge(writing, attempt, outcome, is_built_on, tried) {
+        let judgement = self.judge(writing, attempt, outcome, is_built_on, tried);
+        *attempt = match keeping_its_place(writing, attempt, judgement) {
             Judgement::Stands => self.replicated_again(&replica_slots, attempt, under, None),
             Judgement::Replies(reply) => {
                 self.replicated_again(&replica_slots, attempt, under, Some(reply))
@@ -419,7 +419,6 @@ impl Coordinator {
         let mut fan_out = self.replicate_to_slots(replica_slots, delta, under, conditional);
         // It is committed here since long, or will be with what is committed now.
         fan_out.commit_here(
-            self,
             self.replica_slot_here(replica_slots),
             self.replica.committer().last(),
         );
@@ -500,7 +499,7 @@ impl Coordinator {
         replica_slots: &ReplicaSlots,
         term: Term,
         error: CommandError,
-    ) -> Result<(Reply, Option<Commit<FanOut>>), String> {
+    ) -> Result<(Reply, Option<Replicated>), String> {
         let under = Under {
             term: Some(term),
             stand_ins_look: false,
@@ -518,6 +517,21 @@ impl Coordinator {
         );
         let ((), commit) = withdrawn.map_err(|fault| fault.to_string())?;
         Ok((error.into_reply(), commit))
+    }
+}
+
+/// A write that its client's next command has followed cannot take effect after that one: by a second evaluation, or at a
+/// coordinator that has run the next command without it.
+fn keeping_its_place(writing: &Writing, attempt: &Attempt, judgement: Judgement) -> Judgement {
+    let is_moved = matches!(judgement, Judgement::Again);
+    if !writing.task.is_followed || writing.abandoned {
+        judgement
+    } else if writing.need.strict && (is_moved || attempt.fan_out.deposed().is_some()) {
+        Judgement::Unknown
+    } else if is_moved {
+        Judgement::Stands
+    } else {
+        judgement
     }
 }
 

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -39,6 +39,7 @@ use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response};
 use crate::replication::CoordinatorCore;
+use crate::replication::lease::GivenLeases;
 use crate::replication::quorum::to_meet_all;
 use crate::ring::Ring;
 
@@ -102,16 +103,21 @@ struct Claimed {
 /// The terms that this node holds or claims, by partition.
 pub struct HeldTerms {
     core: Arc<CoordinatorCore>,
+    given_leases: Arc<GivenLeases>,
     places: Vec<Mutex<PartitionTerm>>,
     /// Held by the command that claims on behalf of all that wait.
     turns: Vec<tokio::sync::Mutex<()>>,
 }
 
 impl HeldTerms {
-    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<HeldTerms> {
+    pub(in crate::replication) fn new(
+        core: &Arc<CoordinatorCore>,
+        given_leases: &Arc<GivenLeases>,
+    ) -> Arc<HeldTerms> {
         let partitions = core.replica.partitions().count();
         Arc::new(HeldTerms {
             core: core.clone(),
+            given_leases: given_leases.clone(),
             places: (0..partitions).map(|_| Mutex::default()).collect(),
             turns: (0..partitions)
                 .map(|_| tokio::sync::Mutex::default())
@@ -133,12 +139,17 @@ impl HeldTerms {
     /// The term under which this node may coordinate a region without asking. None for a region
     /// that it does not own: it coordinates that only until an owner is ready, and may drop it at
     /// any time.
-    pub(super) fn authoritative_in(&self, view: &ClusterView, region: Region) -> Option<Term> {
+    pub(in crate::replication) fn authoritative_in(
+        &self,
+        view: &ClusterView,
+        region: Region,
+    ) -> Option<Term> {
         self.authoritative(region.partition)
             .filter(|_| view.owns_region(region))
     }
 
-    fn authoritative(&self, partition: Partition) -> Option<Term> {
+    /// The term under which this node may coordinate what it owns of `partition` without asking.
+    pub(in crate::replication) fn authoritative(&self, partition: Partition) -> Option<Term> {
         let term = self.with(partition, |place| {
             place
                 .granted_term
@@ -482,7 +493,9 @@ impl HeldTerms {
         };
         let began = Instant::now();
         let ring = self.core.view.load().ring.clone();
-        let claimed = self.ask_owners(&claims, enough, grace).await;
+        // This node counts among the granters, and among the replicas of its own writes.
+        let own_grant = self.given_leases.outlast(&claims);
+        let (claimed, ()) = join(self.ask_owners(&claims, enough, grace), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
         }

@@ -1,5 +1,5 @@
-//! Writes that changed nothing. A strict one is answered only after the owners have confirmed the
-//! term and W of them have what it found.
+//! Writes that changed nothing. A strict one is answered only after W owners have what it found,
+//! and then have confirmed the term.
 
 use std::sync::Arc;
 
@@ -15,29 +15,16 @@ use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
 impl Coordinator {
-    /// Confirms a strict write that changed nothing: enough owners must know no later term.
-    /// Otherwise the write is evaluated again.
-    pub(super) async fn confirm(
-        self: Arc<Self>,
-        writing: Writing,
-        reply: Reply,
-        term: Term,
-    ) -> Finished {
-        let others = self.terms.others_to_hear(
-            writing.region,
-            self.quorums.write_of(writing.region.db).into(),
-        );
-        if self.terms.still_holds(writing.region, term, others).await {
-            return self.found(writing, reply).await;
-        }
-        self.write_after_asking(writing).await
-    }
-
     /// Replies to a write that changed nothing. The state that it found may come from an
     /// unacknowledged write that only this node has, so a strict write replies once W replicas have
     /// that state. If they knew more, the command is evaluated again: a disk that was rolled back
     /// looks sound until a peer is asked.
-    pub(super) async fn found(self: Arc<Self>, mut writing: Writing, reply: Reply) -> Finished {
+    pub(super) async fn found(
+        self: Arc<Self>,
+        mut writing: Writing,
+        reply: Reply,
+        term: Term,
+    ) -> Finished {
         let Writing { region, need, .. } = writing;
         if !need.strict {
             return self.finished(&writing, reply, None, []);
@@ -57,6 +44,10 @@ impl Coordinator {
                 return finished;
             }
         }
+        // In this order: a later coordinator then pulls what was found, before it reads under leases.
+        if !self.is_confirmed(region, term).await {
+            return self.decide_again(writing).await;
+        }
         // Evaluate again only once, since concurrent writes change the rows too.
         if !std::mem::replace(&mut writing.heard, true)
             && self.known_of(region, &writing.task) != before
@@ -64,6 +55,14 @@ impl Coordinator {
             return self.decide_again(writing).await;
         }
         self.finished(&writing, reply, None, [])
+    }
+
+    /// Whether enough owners know no later term, or have promised to grant none.
+    async fn is_confirmed(&self, region: Region, term: Term) -> bool {
+        let write = self.quorums.write_of(region.db).into();
+        let others = self.terms.others_to_hear(region, write);
+        self.leases.hold(region) && self.terms.authoritative(region.partition) == Some(term)
+            || self.terms.still_holds(region, term, others).await
     }
 
     pub(super) fn decide_again(self: Arc<Self>, writing: Writing) -> BoxFuture<'static, Finished> {

@@ -4,7 +4,8 @@
 //! Requests keep running while their unread replies fit into [`MOST_UNREAD`], or into
 //! `client-output-buffer-limit` if that is set. Later requests are still read, but wait. So client
 //! and node never deadlock, however large the replies, and beyond that limit the node buffers only
-//! requests.
+//! requests. Under `maxmemory` all connections share a bound as well: from half of it on, requests wait behind any unread
+//! reply, and beyond all of it a connection is closed whose waiting requests exceed a megabyte.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::{Connection, End, FLUSH_BYTES};
+use crate::base::budget::Share;
 use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use crate::commands::Session;
 use crate::config::OutputLimit;
@@ -32,6 +34,8 @@ const READ_BYTES: usize = 16 * 1024;
 const MOST_UNREAD: usize = 16 << 20;
 /// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
 const UNLIMITED_BYTES: usize = 16 * 1024;
+/// A connection that buffers less is not counted.
+const COUNTED_BYTES: usize = 64 * 1024;
 /// How often a client is looked at that reads too slowly.
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -41,6 +45,8 @@ pub(super) struct Exchange {
     /// Replies that the client has not taken yet.
     unsent: BytesMut,
     unread: Unread,
+    /// What it buffers, as a part of all connections'.
+    counted: Option<Share>,
     /// Requests came while replies were sent, and nobody has looked at them.
     has_read: bool,
     /// The client sends nothing more. It may still read.
@@ -94,6 +100,7 @@ impl Connection {
             );
             return Err(End::Gone);
         }
+        self.count_buffers()?;
         if self.input.capacity() - self.input.len() < READ_BYTES {
             // What waits may have to be moved for that: it is not moved again before as much has come.
             self.input.reserve(READ_BYTES.max(self.input.len()));
@@ -127,6 +134,44 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    /// Ends the connection if its buffers have grown beyond what all together may take.
+    fn count_buffers(&mut self) -> Result<(), End> {
+        let (all, bytes) = (
+            &self.server.clients.buffers,
+            self.input.len() + self.exchange.unsent.len(),
+        );
+        let before = self
+            .exchange
+            .counted
+            .take()
+            .map_or(0, |share| share.bytes());
+        if bytes < COUNTED_BYTES {
+            // A buffer that was large once would stay so.
+            if before > 0 {
+                self.input = BytesMut::from(&self.input[..]);
+            }
+            return Ok(());
+        }
+        // Its replies stop by themselves, so only requests that go on coming are a reason.
+        if bytes > before && self.input.len() > 4 * FLUSH_BYTES + READ_BYTES && !all.has_room(bytes)
+        {
+            let Session { id, addr, .. } = &self.session;
+            tracing::info!(
+                "Client id={id} addr={addr} closed: clients buffer more than maxmemory allows."
+            );
+            return Err(End::Gone);
+        }
+        self.exchange.counted = Some(all.force(bytes));
+        Ok(())
+    }
+
+    /// Whether the connection's requests have to wait until its client has read some replies.
+    fn has_too_much_unread(&self) -> bool {
+        let (limit, unread) = (self.limit(), self.exchange.unsent.len());
+        limit.hard == 0 && limit.soft == 0 && unread > MOST_UNREAD
+            || unread > COUNTED_BYTES && self.server.clients.buffers.is_half_used()
     }
 
     fn note_sent(&mut self, sent: std::io::Result<usize>) -> Result<(), End> {
@@ -198,8 +243,8 @@ impl Connection {
             unsent.advance(send_now(stream, unsent)?);
         }
         self.note_output(size);
-        let limit = self.limit();
-        while limit.hard == 0 && limit.soft == 0 && self.exchange.unsent.len() > MOST_UNREAD {
+        self.count_buffers()?;
+        while !self.exchange.unsent.is_empty() && self.has_too_much_unread() {
             self.go_on(stream).await?;
         }
         Ok(())

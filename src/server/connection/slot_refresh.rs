@@ -139,7 +139,8 @@ impl Connection {
     fn stands_alone(&self) -> bool {
         let none_waits =
             self.waiting.is_empty() && self.commit.is_none() && self.exchange.unsent() == 0;
-        let empty = self.input.is_empty() && self.output.is_empty() && none_waits;
+        let empty =
+            self.input.is_empty() && self.ahead.is_empty() && self.output.is_empty() && none_waits;
         empty && self.session.watched.is_none() && !self.session.subscribed.any()
     }
 }

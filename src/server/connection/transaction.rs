@@ -420,7 +420,7 @@ impl Connection {
                 self.server
                     .start(node, &mut self.session, Ok(spec), args, self.wrote);
             let finished = match started {
-                Started::Later(later) => {
+                Started::Later(later) | Started::Replicating(later) => {
                     waiting.push((done.len(), later));
                     taken.extend(keys.into_iter().flatten());
                     Reply::Nil.into()
@@ -499,6 +499,6 @@ pub(super) async fn finished(started: Started) -> (Finished, Option<Ticket>) {
     match started {
         Started::Done(finished) => (finished, None),
         Started::Committed(finished, ticket) => (finished, Some(ticket)),
-        Started::Later(later) => (later.await.gathered().await, None),
+        Started::Later(later) | Started::Replicating(later) => (later.await.gathered().await, None),
     }
 }

@@ -109,22 +109,13 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
     limits.filter(|limit| *limit > 0).min()
 }
 
-/// Bytes for rows in memory: `maxmemory`, else a quarter of what there is.
-pub fn cache_bytes(maxmemory: Option<u64>) -> u64 {
-    const LEAST: u64 = 64 << 20;
-    maxmemory.unwrap_or_else(|| (total_memory() / 4).max(LEAST))
-}
-
-/// Bytes for large requests and replies: `max-in-flight`, else so much that a machine of 1 GB takes a value of 512 MB.
-pub fn in_flight_bytes(max_in_flight: Option<u64>) -> usize {
-    let chosen = || Some(total_memory() / 5 * 3).filter(|bytes| *bytes > 0);
-    let bytes = max_in_flight.or_else(chosen).unwrap_or(u64::MAX);
-    usize::try_from(bytes).unwrap_or(usize::MAX)
-}
-
-/// The part of [`cache_bytes`] that decoded rows get; the rest goes to the store's cache of blocks.
-pub fn row_cache_bytes(maxmemory: Option<u64>) -> u64 {
-    cache_bytes(maxmemory) / 4 * 3
+/// Bytes of this process that are in memory.
+pub fn resident() -> u64 {
+    let pages = text("/proc/self/statm")
+        .split_whitespace()
+        .nth(1)
+        .map(number);
+    pages.unwrap_or_default() * auxiliary(AT_PAGESZ, 4096)
 }
 
 /// Kernel, release and architecture: `Linux 6.1.0 x86_64`.

@@ -1,0 +1,236 @@
+//! A batch of the stream of changes from a coordinator to a peer, and its acknowledgement.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::message::{Request, Response};
+use super::parts::{put_all, put_term, read_all, read_term};
+use crate::base::codec::{DecodeError, Decoded, Reader};
+use crate::base::id::Term;
+use crate::cluster::FEATURES;
+
+/// The number of [`Request::Apply`].
+pub(super) const APPLY: u8 = 4;
+
+/// Encoded [`Request::Apply`]s, each behind its length. They are numbered from 0.
+#[derive(Debug, Clone)]
+pub struct ChangeBatch(pub(super) Bytes);
+
+/// A [`ChangeBatch`] that is being filled.
+#[derive(Debug, Default)]
+pub struct BatchWriter {
+    encoded: BytesMut,
+    count: u32,
+}
+
+/// The answer to a batch: all of its first `count` changes are stored, but for the exceptions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Acknowledgement {
+    /// How many changes were read.
+    pub count: u32,
+    /// By ascending number.
+    pub exceptions: Vec<(u32, Exception)>,
+}
+
+/// What became of a change that is not simply stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exception {
+    /// See [`Response::Deposed`].
+    Deposed(Term),
+    /// See [`Response::Conflict`].
+    Conflict,
+    /// See [`Response::NonVoting`].
+    NonVoting,
+    /// It was not applied.
+    Refused,
+    /// It has to wait, and the others do not: ask [`Request::Delayed`] with this number.
+    Delayed(u64),
+}
+
+impl BatchWriter {
+    /// Appends a change, and answers its number.
+    pub fn push(&mut self, change: &Request) -> u32 {
+        let out = &mut self.encoded;
+        if out.is_empty() {
+            out.reserve(4096);
+        }
+        let start = out.len();
+        out.put_u32(0);
+        change.put(FEATURES, out);
+        let len = (out.len() - start - 4) as u32;
+        out[start..start + 4].copy_from_slice(&len.to_be_bytes());
+        self.count += 1;
+        self.count - 1
+    }
+
+    /// The bytes so far.
+    pub fn bytes(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// The batch.
+    pub fn finish(self) -> ChangeBatch {
+        ChangeBatch(self.encoded.freeze())
+    }
+}
+
+impl ChangeBatch {
+    /// Its changes, up to the first that cannot be read.
+    pub fn changes(&self) -> impl Iterator<Item = Request> + use<> {
+        let mut rest = self.0.clone();
+        std::iter::from_fn(move || {
+            let len = u32::from_be_bytes(*rest.first_chunk()?) as usize;
+            let end = len.checked_add(4).filter(|end| *end <= rest.len())?;
+            let change = rest.split_to(end).split_off(4);
+            (change.first() == Some(&APPLY)).then(|| Request::read(change).ok())?
+        })
+        .fuse()
+    }
+}
+
+impl Acknowledgement {
+    /// The exception of a change; none if it is stored.
+    pub fn exception(&self, number: u32) -> Option<Exception> {
+        if number >= self.count {
+            return Some(Exception::Refused);
+        }
+        let found = self.exceptions.binary_search_by_key(&number, |it| it.0);
+        Some(self.exceptions.get(found.ok()?)?.1)
+    }
+
+    pub(super) fn put(&self, out: &mut BytesMut) {
+        out.put_u32(self.count);
+        put_all(out, &self.exceptions, |out, (number, exception)| {
+            out.put_u32(*number);
+            match exception {
+                Exception::Deposed(term) => {
+                    out.put_u8(1);
+                    put_term(out, term);
+                }
+                Exception::Conflict => out.put_u8(2),
+                Exception::NonVoting => out.put_u8(3),
+                Exception::Refused => out.put_u8(4),
+                Exception::Delayed(number) => {
+                    out.put_u8(5);
+                    out.put_u64(*number);
+                }
+            }
+        });
+    }
+
+    pub(super) fn read(reader: &mut Reader) -> Decoded<Acknowledgement> {
+        let count = reader.u32()?;
+        let exceptions: Vec<(u32, Exception)> = read_all(reader, |reader| {
+            let number = reader.u32()?;
+            let exception = match reader.u8()? {
+                1 => Exception::Deposed(read_term(reader)?),
+                2 => Exception::Conflict,
+                3 => Exception::NonVoting,
+                4 => Exception::Refused,
+                5 => Exception::Delayed(reader.u64()?),
+                _ => return Err(DecodeError::Unknown("exception")),
+            };
+            Ok((number, exception))
+        })?;
+        // One that a search misses would count as stored.
+        if !exceptions.is_sorted_by(|a, b| a.0 < b.0) {
+            return Err(DecodeError::Invalid("order of exceptions"));
+        }
+        Ok(Acknowledgement { count, exceptions })
+    }
+}
+
+impl Exception {
+    /// The exception that stands for the answer to a change; none for a plain acknowledgement.
+    pub fn of(response: &Response) -> Option<Exception> {
+        match response {
+            Response::Done => None,
+            Response::Deposed(term) => Some(Exception::Deposed(*term)),
+            Response::Conflict => Some(Exception::Conflict),
+            Response::NonVoting => Some(Exception::NonVoting),
+            _ => Some(Exception::Refused),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::base::id::{Db, NodeId, Partition, Region};
+    use crate::model::Delta;
+
+    fn batch(count: u16) -> ChangeBatch {
+        let mut writer = BatchWriter::default();
+        for at in 0..count {
+            let (db, partition) = (Db(0), Partition(at));
+            let change = Request::Apply {
+                delta: Delta::new(Region { db, partition }),
+                term: None,
+                conditional: false,
+                exact: false,
+            };
+            assert_eq!(writer.push(&change), u32::from(at));
+        }
+        writer.finish()
+    }
+
+    fn partitions(batch: &ChangeBatch) -> Vec<u16> {
+        let regions = batch.changes().filter_map(|change| change.region());
+        regions.map(|region| region.partition.0).collect()
+    }
+
+    #[test]
+    fn a_batch_that_is_cut_anywhere_gives_its_whole_changes_in_order() {
+        let whole = batch(3);
+        let each = whole.0.len() / 3;
+        for len in 0..=whole.0.len() {
+            let cut = ChangeBatch(whole.0.slice(..len));
+            assert_eq!(partitions(&cut), [0, 1, 2][..len / each]);
+        }
+    }
+
+    #[test]
+    fn nothing_but_deltas_is_read_from_a_batch() {
+        let mut writer = BatchWriter::default();
+        writer.push(&Request::Changes(batch(1)));
+        assert_eq!(writer.finish().changes().count(), 0);
+    }
+
+    #[test]
+    fn only_what_was_read_and_is_no_exception_counts_as_stored() {
+        let term = Term::NONE.next(NodeId(7));
+        let named = [
+            Exception::Deposed(term),
+            Exception::Conflict,
+            Exception::NonVoting,
+            Exception::Refused,
+            Exception::Delayed(9),
+        ];
+        let mut sent = Acknowledgement {
+            count: 7,
+            exceptions: (1..).zip(named).collect(),
+        };
+        let read = |sent: &Acknowledgement| {
+            let mut wire = BytesMut::new();
+            sent.put(&mut wire);
+            Acknowledgement::read(&mut Reader::new(wire.freeze()))
+        };
+        let heard = read(&sent).unwrap();
+        assert_eq!(heard, sent);
+        let stored = (0..9).filter(|number| heard.exception(*number).is_none());
+        assert_eq!(stored.collect::<Vec<_>>(), [0, 6]);
+        sent.exceptions.reverse();
+        assert!(read(&sent).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn a_damaged_batch_is_read_without_a_panic(damage: Vec<(usize, u8)>) {
+            let mut wire = batch(4).0.to_vec();
+            let len = wire.len();
+            damage.iter().take(3).for_each(|(at, byte)| wire[at % len] = *byte);
+            prop_assert!(ChangeBatch(wire.into()).changes().count() <= 4);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The read leases that this node has given, and the wait for their end.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use super::length_ms;
+use crate::base::id::{NodeId, Partition, Term};
+use crate::cluster::LEASES;
+use crate::peer::{Leased, Request, Response};
+use crate::replication::CoordinatorCore;
+
+/// The latest lease of each partition.
+pub struct GivenLeases {
+    core: Arc<CoordinatorCore>,
+    places: Vec<Mutex<Option<GivenLease>>>,
+    /// Leases are not stored, so after a start any node may hold one until then; 0 once that has passed.
+    forgotten_until_ms: AtomicU64,
+    is_on: AtomicBool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct GivenLease {
+    /// Not always the node that its term names: a founder coordinates before any term was claimed.
+    holder: NodeId,
+    term: Term,
+    until_ms: u64,
+}
+
+impl GivenLeases {
+    pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<GivenLeases> {
+        let view = core.view.load();
+        let until_ms = if view.is_alone() || !view.can(view.me, LEASES) {
+            0
+        } else {
+            core.env.uptime_ms() + length_ms(core.timeout)
+        };
+        let partitions = core.replica.partitions().count();
+        Arc::new(GivenLeases {
+            core: core.clone(),
+            places: (0..partitions).map(|_| Mutex::default()).collect(),
+            forgotten_until_ms: until_ms.into(),
+            is_on: true.into(),
+        })
+    }
+
+    /// Says whether leases are given from now on.
+    pub fn set_on(&self, is_on: bool) {
+        self.is_on.store(is_on, Ordering::Relaxed);
+    }
+
+    /// Gives `holder` leases under those of its terms that are the latest.
+    pub fn give(&self, holder: NodeId, terms: &[(Partition, Term)]) -> Leased {
+        let ms = length_ms(self.core.timeout);
+        let is_on = self.is_on.load(Ordering::Relaxed);
+        let gives = |(partition, term): &&(Partition, Term)| {
+            is_on && self.give_one(holder, *partition, *term, ms)
+        };
+        let partitions = terms.iter().filter(gives).map(|(at, _)| *at).collect();
+        Leased { ms, partitions }
+    }
+
+    fn give_one(&self, holder: NodeId, partition: Partition, term: Term, ms: u64) -> bool {
+        let terms = self.core.replica.terms();
+        let (Some(place), Ok(_)) = (self.place(partition), terms.adopt(partition, term)) else {
+            return false;
+        };
+        // Terms and layouts move on first, and look here then: so they see this lease, or it sees them.
+        let mut place = place.lock();
+        let (view, now_ms) = (self.core.view.load(), self.core.env.uptime_ms());
+        let is_taken = place.is_some_and(|it| it.holder != holder && it.until_ms > now_ms);
+        let gives = !is_taken && !view.epoch.is_changing() && terms.latest(partition) == term;
+        if gives {
+            let until_ms = now_ms + ms;
+            *place = Some(GivenLease {
+                holder,
+                term,
+                until_ms,
+            });
+        }
+        gives
+    }
+
+    /// Whether a lease forbids to grant `term`, or to acknowledge a write under it. Ask after the term was adopted.
+    pub fn forbids(&self, partition: Partition, term: Term) -> bool {
+        self.forgotten_for().is_some() || self.against(partition, term).is_some()
+    }
+
+    /// Whether leases of this node's former life may still last. It should not begin to coordinate meanwhile: its claims
+    /// would depose others at once, and let it write only later.
+    pub fn may_have_forgotten(&self) -> bool {
+        self.forgotten_for().is_some()
+    }
+
+    /// Whether any lease may still last.
+    pub fn any_lasts(&self) -> bool {
+        let now_ms = self.core.env.uptime_ms();
+        let lasts =
+            |place: &Mutex<Option<GivenLease>>| place.lock().is_some_and(|it| it.until_ms > now_ms);
+        self.forgotten_for().is_some() || self.places.iter().any(lasts)
+    }
+
+    /// Waits until no lease forbids these terms. A holder that answers gives its leases up at once.
+    pub async fn outlast(&self, terms: &[(Partition, Term)]) {
+        let mut by_holder = BTreeMap::<NodeId, Vec<(Partition, Term)>>::new();
+        for (partition, term) in terms {
+            if let Some(lease) = self.against(*partition, *term) {
+                let theirs = by_holder.entry(lease.holder).or_default();
+                theirs.push((*partition, *term));
+            }
+        }
+        let recalls = by_holder.into_iter();
+        join_all(recalls.map(|(holder, terms)| self.recall(holder, terms))).await;
+        while let Some(left) = self.forgotten_for() {
+            sleep(left).await;
+        }
+    }
+
+    /// Tells a holder of later terms: once it knows one, its lease is of no use to it.
+    async fn recall(&self, holder: NodeId, terms: Vec<(Partition, Term)>) {
+        let left = || {
+            let leases = terms.iter().filter_map(|it| self.against(it.0, it.1));
+            self.left_until(leases.map(|lease| lease.until_ms).max()?)
+        };
+        let call = self.core.env.call(holder, &Request::Claim(terms.clone()));
+        if let Ok(Ok(Response::Terms(known))) = timeout(left().unwrap_or_default(), call).await {
+            for (partition, known) in known {
+                let is_given_up = |it: &mut GivenLease| it.holder == holder && it.term < known;
+                self.place(partition)
+                    .and_then(|place| place.lock().take_if(is_given_up));
+            }
+        }
+        while let Some(left) = left() {
+            sleep(left).await;
+        }
+    }
+
+    /// The lease that another node holds under an earlier term, while it lasts.
+    fn against(&self, partition: Partition, term: Term) -> Option<GivenLease> {
+        let lease = (*self.place(partition)?.lock())?;
+        let is_against = lease.holder != term.node && lease.term < term;
+        (is_against && self.left_until(lease.until_ms).is_some()).then_some(lease)
+    }
+
+    fn forgotten_for(&self) -> Option<Duration> {
+        let until_ms = self.forgotten_until_ms.load(Ordering::Relaxed);
+        let left = (until_ms > 0).then(|| self.left_until(until_ms))?;
+        if left.is_none() {
+            self.forgotten_until_ms.store(0, Ordering::Relaxed);
+        }
+        left
+    }
+
+    fn left_until(&self, until_ms: u64) -> Option<Duration> {
+        let left = until_ms.saturating_sub(self.core.env.uptime_ms());
+        (left > 0).then(|| Duration::from_millis(left))
+    }
+
+    fn place(&self, partition: Partition) -> Option<&Mutex<Option<GivenLease>>> {
+        self.places.get(usize::from(partition.0))
+    }
+}

@@ -1,0 +1,244 @@
+//! The read leases that this node holds.
+//!
+//! An owner that has lost its disk gets its rows back, but not its terms: it would give a lease to a coordinator that was
+//! deposed long ago. So an owner is asked only for partitions that were pulled from it in its present life and layout.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+
+use super::length_ms;
+use crate::base::id::{NodeId, Partition, Region, Term};
+use crate::cluster::{ClusterView, LEASES};
+use crate::peer::Leased;
+use crate::replication::CoordinatorCore;
+use crate::replication::quorum::to_meet_all;
+use crate::replication::write::term::HeldTerms;
+
+/// The leases of each partition, by owner.
+pub struct HeldLeases {
+    core: Arc<CoordinatorCore>,
+    terms: Arc<HeldTerms>,
+    places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
+    /// Counts the views that voided leases.
+    voided: AtomicU64,
+    /// When a read last needed a lease, and when one last asked for a renewal.
+    wanted_ms: AtomicU64,
+    urged_ms: AtomicU64,
+    urge: Notify,
+    is_on: AtomicBool,
+}
+
+/// An owner that the partition was pulled from, and its latest lease.
+#[derive(Debug, Clone, Copy)]
+struct Lessor {
+    node: NodeId,
+    term: Term,
+    until_ms: u64,
+}
+
+/// Taken before a question to a peer. Its answer counts only if no leases were voided since.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaseMark(u64);
+
+/// The leases that one peer is asked for.
+#[derive(Debug, Clone)]
+pub struct LeaseRequest {
+    /// Partitions, and this node's terms there; ascending.
+    pub terms: Vec<(Partition, Term)>,
+    peer: NodeId,
+    asked_ms: u64,
+    mark: LeaseMark,
+}
+
+impl HeldLeases {
+    pub(in crate::replication) fn new(
+        core: &Arc<CoordinatorCore>,
+        terms: &Arc<HeldTerms>,
+    ) -> Arc<HeldLeases> {
+        let partitions = core.replica.partitions().count();
+        Arc::new(HeldLeases {
+            core: core.clone(),
+            terms: terms.clone(),
+            places: (0..partitions).map(|_| Mutex::default()).collect(),
+            voided: 0.into(),
+            wanted_ms: 0.into(),
+            urged_ms: 0.into(),
+            urge: Notify::new(),
+            is_on: true.into(),
+        })
+    }
+
+    /// Says whether leases are asked for and used from now on.
+    pub fn set_on(&self, is_on: bool) {
+        self.is_on.store(is_on, Ordering::Relaxed);
+    }
+
+    /// Whether a read of `replicas` may be answered without a question. Has leases renewed if they run low.
+    pub(in crate::replication) fn cover_read(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        replicas: usize,
+    ) -> bool {
+        // A client that asks for more replicas than it takes wants to see writes that fewer have acknowledged.
+        let most = to_meet_all(view.ring.owner_count(region), self.write_of(region));
+        if !(2..=most).contains(&replicas) || !self.is_on.load(Ordering::Relaxed) {
+            return false;
+        }
+        let (now_ms, length_ms) = (self.core.env.uptime_ms(), length_ms(self.core.timeout));
+        let until_ms = self.until_ms(view, region);
+        if self.wanted_ms.load(Ordering::Relaxed) != now_ms {
+            self.wanted_ms.store(now_ms, Ordering::Relaxed);
+        }
+        if until_ms < now_ms + length_ms / 2
+            && self.urged_ms.load(Ordering::Relaxed) + length_ms / 4 <= now_ms
+        {
+            self.urged_ms.store(now_ms, Ordering::Relaxed);
+            self.urge.notify_one();
+        }
+        now_ms < until_ms
+    }
+
+    /// Whether enough leases on a region hold at this moment.
+    pub fn hold(&self, region: Region) -> bool {
+        self.core.env.uptime_ms() < self.until_ms(&self.core.view.load(), region)
+    }
+
+    /// The owners whose leases on a region hold at this moment.
+    pub(in crate::replication) fn lessors(&self, region: Region) -> Vec<NodeId> {
+        let now_ms = self.core.env.uptime_ms();
+        let leases = self.leases(&self.core.view.load(), region).into_iter();
+        let holding = leases.filter(|it| it.until_ms > now_ms);
+        holding.map(|it| it.node).collect()
+    }
+
+    /// Until when enough leases hold. With this node their owners must meet each quorum of a write, and each of a claim.
+    fn until_ms(&self, view: &ClusterView, region: Region) -> u64 {
+        let owners = view.ring.owner_count(region);
+        let write = self.write_of(region).clamp(1, owners.max(1));
+        let needed = owners.saturating_sub(write).max(write - 1).max(1);
+        let mut leases = self.leases(view, region);
+        leases.sort_unstable_by_key(|it| std::cmp::Reverse(it.until_ms));
+        leases.get(needed - 1).map_or(0, |it| it.until_ms)
+    }
+
+    /// The leases of a region's owners under the term that makes this node authoritative there.
+    fn leases(&self, view: &ClusterView, region: Region) -> SmallVec<[Lessor; 4]> {
+        let term = self.terms.authoritative_in(view, region);
+        let owners = view.ring.owners_of(region);
+        let counts = |it: &&Lessor| Some(it.term) == term && owners.contains(&it.node);
+        let place = self.places.get(usize::from(region.partition.0));
+        place.map_or_else(SmallVec::new, |place| {
+            place.lock().iter().filter(counts).copied().collect()
+        })
+    }
+
+    fn write_of(&self, region: Region) -> usize {
+        self.core.quorums.write_of(region.db).into()
+    }
+
+    /// Resolves when reads would run out of leases before the next regular ping.
+    pub async fn until_urged(&self) {
+        self.urge.notified().await;
+    }
+
+    /// What a ping to `peer` is to ask for: nothing unless there were reads lately.
+    pub fn request(&self, peer: NodeId) -> LeaseRequest {
+        let (mark, asked_ms) = (self.mark(), self.core.env.uptime_ms());
+        let (view, wanted_ms) = (self.core.view.load(), &self.wanted_ms);
+        let since_ms = asked_ms.saturating_sub(wanted_ms.load(Ordering::Relaxed));
+        // A coordinator of the first release would confirm what it finds without the lessors' consent.
+        let asks = u128::from(since_ms) < self.core.timeout.as_millis()
+            && self.is_on.load(Ordering::Relaxed)
+            && !view.epoch.is_changing()
+            && view.nodes.keys().all(|node| view.can(*node, LEASES));
+        let term_of = |(at, place): (Partition, &Mutex<SmallVec<[Lessor; 2]>>)| {
+            let is_asked = view.coordinator(at) == Some(view.me)
+                && place.lock().iter().any(|it| it.node == peer);
+            Some((at, is_asked.then(|| self.terms.authoritative(at))??))
+        };
+        let places = self.places.iter().take_while(|_| asks);
+        let places = view.ring.partitions().iter().zip(places);
+        LeaseRequest {
+            terms: places.filter_map(term_of).collect(),
+            peer,
+            asked_ms,
+            mark,
+        }
+    }
+
+    /// Takes the leases that a peer has given.
+    pub fn take(&self, asked: &LeaseRequest, leased: &Leased) {
+        // Each clock is read to a millisecond.
+        let ms = (leased.ms - leased.ms / 16).saturating_sub(2);
+        let until_ms = asked.asked_ms.saturating_add(ms);
+        for partition in &leased.partitions {
+            let found = asked.terms.binary_search_by_key(partition, |it| it.0);
+            let Some((_, term)) = found.ok().and_then(|at| asked.terms.get(at)) else {
+                continue;
+            };
+            self.unless_voided(*partition, asked.mark, |lessors| {
+                for it in lessors.iter_mut().filter(|it| it.node == asked.peer) {
+                    (it.term, it.until_ms) = (it.term, it.until_ms).max((*term, until_ms));
+                }
+            });
+        }
+    }
+
+    /// See [`LeaseMark`].
+    pub fn mark(&self) -> LeaseMark {
+        LeaseMark(self.voided.load(Ordering::SeqCst))
+    }
+
+    /// These partitions were pulled from a peer that counts, beginning at `mark`.
+    pub fn note_pulled(&self, node: NodeId, partitions: &[Partition], mark: LeaseMark) {
+        for partition in partitions {
+            self.unless_voided(*partition, mark, |lessors| {
+                if lessors.iter().all(|it| it.node != node) {
+                    lessors.push(Lessor {
+                        node,
+                        term: Term::NONE,
+                        until_ms: 0,
+                    });
+                }
+            });
+        }
+    }
+
+    /// Gives up the leases of nodes that may have forgotten something, and all leases when owners change.
+    pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
+        let life = |view: &ClusterView, node| {
+            let standing = view.nodes.get(&node);
+            standing.map(|it| it.member.incarnation)
+        };
+        let has_lapsed = |node: NodeId| {
+            !Arc::ptr_eq(&old.epoch, &new.epoch)
+                || life(old, node) != life(new, node)
+                || new.is_live(node) && !new.counts(node)
+        };
+        if old.nodes.keys().any(|it| *it != old.me && has_lapsed(*it)) {
+            self.voided.fetch_add(1, Ordering::SeqCst);
+            for place in &self.places {
+                place.lock().retain(|it| !has_lapsed(it.node));
+            }
+        }
+    }
+
+    fn unless_voided(
+        &self,
+        partition: Partition,
+        mark: LeaseMark,
+        change: impl FnOnce(&mut SmallVec<[Lessor; 2]>),
+    ) {
+        if let Some(place) = self.places.get(usize::from(partition.0)) {
+            let mut lessors = place.lock();
+            if self.mark().0 == mark.0 {
+                change(&mut lessors);
+            }
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Looking ahead in a pipeline. The rows of its next commands are prefetched together, and a write learns whether the next
+//! command on its key is there already: then the two are replicated in one batch, instead of one round trip each.
+
+use smallvec::SmallVec;
+
+use super::{Called, Connection};
+use crate::commands::Spec;
+use crate::commands::core::spec::Handler;
+use crate::node::Node;
+use crate::resp::{Arguments, ProtocolError};
+use crate::ring::Token;
+
+/// Most requests that are taken off the buffer ahead of their turn.
+const AHEAD: usize = 64;
+
+/// A request whose command was looked up.
+pub(super) struct Decoded {
+    pub called: Called,
+    pub args: Arguments,
+    /// See [`Task::is_followed`](crate::replication::Task::is_followed).
+    pub is_followed: bool,
+}
+
+impl Decoded {
+    /// Its command, if that only reads or writes keys. Any other may change how the next request is to be read.
+    fn plain(&self) -> Option<&'static Spec> {
+        let spec = self.called.as_ref().ok().copied();
+        spec.filter(|it| matches!(it.run, Handler::Read(_) | Handler::Write(_)))
+    }
+
+    fn key(&self) -> Option<&[u8]> {
+        self.plain()?.keys.single(&self.args).map(|key| &key[..])
+    }
+}
+
+impl Connection {
+    /// The next request, if all of it has come.
+    #[inline]
+    pub(super) fn next_request(&mut self, node: &Node) -> Result<Option<Decoded>, ProtocolError> {
+        if self.ahead.is_empty() {
+            let Some(args) = self.decoder.decode(&mut self.input)? else {
+                return Ok(None);
+            };
+            let first = self.decoded(args);
+            if self.input.is_empty() || first.plain().is_none() || self.session.multi.is_some() {
+                return Ok(Some(first));
+            }
+            self.ahead.push_back(first);
+            self.read_ahead(node);
+        }
+        Ok(self.ahead.pop_front())
+    }
+
+    #[inline]
+    fn decoded(&self, mut args: Arguments) -> Decoded {
+        Decoded {
+            called: self.server.lookup(&mut args),
+            args,
+            is_followed: false,
+        }
+    }
+
+    fn read_ahead(&mut self, node: &Node) {
+        while self.ahead.len() < AHEAD
+            && self.ahead.back().is_some_and(|it| it.plain().is_some())
+            && let Some(args) = self.decoder.decode_ordinary(&mut self.input)
+        {
+            let next = self.decoded(args);
+            self.ahead.push_back(next);
+        }
+        // From the last one backwards, each key once.
+        let mut keys = SmallVec::<[(Token, &[u8]); AHEAD]>::new();
+        let (mut followed, mut writes) = (SmallVec::<[usize; AHEAD]>::new(), false);
+        for (at, request) in self.ahead.iter().enumerate().rev() {
+            let Some((spec, key)) = request.plain().zip(request.key()) else {
+                continue;
+            };
+            let is_write = matches!(spec.run, Handler::Write(_));
+            let token = Token::of(key);
+            writes |= is_write;
+            if keys.iter().all(|(later, _)| *later != token) {
+                keys.push((token, key));
+            } else if is_write && spec.waits.is_none() {
+                followed.push(at);
+            }
+        }
+        node.replica().look_at_keys(self.session.db, &keys, writes);
+        drop(keys);
+        for at in followed {
+            self.ahead[at].is_followed = true;
+        }
+    }
+}

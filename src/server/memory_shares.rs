@@ -1,0 +1,179 @@
+//! How `maxmemory` is shared out, and the watch that keeps the process within it.
+//!
+//! Shares are fixed, since a cache that shrinks gives the system little back: the rows that stay lie on most of its pages.
+//! What has no share, such as the index of deadlines and the allocator's waste, grows slowly, and the row cache yields to it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Server;
+use super::observe::system;
+use crate::config::Config;
+use crate::env::blocking;
+use crate::node::Node;
+
+const MIB: u64 = 1 << 20;
+/// A smaller `maxmemory` counts as this much.
+const LEAST: u64 = 128 * MIB;
+/// The program, its stacks, Merkle trees and connections.
+const BASE: u64 = 40 * MIB;
+/// A larger segment of the write-ahead log saves little merging.
+const LARGEST_SEGMENT: u64 = 64 * MIB;
+/// Segments' worth of memory that memtables take at most: four of them, with an index as large as their rows.
+const SEGMENTS: u64 = 8;
+/// How often the watch looks.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Bytes for each use of memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryShares {
+    /// For the whole process.
+    pub all: u64,
+    /// Whether `all` was set. One that was chosen here leaves out what clients have in flight, and refuses nothing.
+    pub is_set: bool,
+    /// For decoded rows.
+    pub rows: u64,
+    /// For blocks of the tables.
+    pub blocks: u64,
+    /// For one segment of the write-ahead log.
+    pub segment: u64,
+    /// For large requests, replies and messages.
+    pub in_flight: u64,
+}
+
+impl MemoryShares {
+    /// The shares of a node with these settings on this machine.
+    pub fn of(config: &Config) -> MemoryShares {
+        let total = system::total_memory();
+        MemoryShares::within(total, config.maxmemory, config.max_in_flight)
+    }
+
+    fn within(total: u64, maxmemory: Option<u64>, max_in_flight: Option<u64>) -> MemoryShares {
+        let all = maxmemory.unwrap_or(total / 4).max(LEAST);
+        let (blocks, segment) = (all / 8, (all / 5 / SEGMENTS).min(LARGEST_SEGMENT));
+        // A machine of 1 GB takes a value of 512 MB.
+        let chosen = if total > 0 { total / 5 * 3 } else { u64::MAX };
+        let in_flight = max_in_flight.unwrap_or(maxmemory.map_or(chosen, |_| all / 4));
+        let others = BASE + blocks + segment * SEGMENTS + maxmemory.map_or(0, |_| in_flight);
+        MemoryShares {
+            all,
+            is_set: maxmemory.is_some(),
+            rows: all.saturating_sub(others).max(least_rows(all)),
+            blocks,
+            segment,
+            in_flight,
+        }
+    }
+
+    /// A part of `maxmemory` for a queue; no bound unless that was set. Queues and what is in flight are seldom full together.
+    pub fn part(&self, one_in: u64) -> usize {
+        let bytes = self.is_set.then(|| self.all / one_in);
+        bytes.map_or(usize::MAX, as_size)
+    }
+
+    /// Hands a node the shares of its queues.
+    pub(super) fn limit(&self, node: &Node) {
+        let replica = node.replica();
+        replica.pages().budget().set_limit(as_size(self.in_flight));
+        replica.committer().set_limit_at_most(self.part(16));
+        node.coordinator.limit_queues(self.part(4), self.part(16));
+    }
+
+    /// The row cache's next capacity, given what it may hold and holds, and what the process takes.
+    fn next_rows(&self, capacity: u64, held: u64, resident: u64) -> u64 {
+        let next = if resident > self.tight() {
+            let held = held.min(capacity);
+            held.saturating_sub((resident - self.tight()).max(held / 8))
+        } else if resident < self.all / 8 * 7 {
+            capacity + self.all / 256
+        } else {
+            capacity
+        };
+        next.min(self.rows).max(least_rows(self.all))
+    }
+
+    /// From where on memory is given back.
+    fn tight(&self) -> u64 {
+        self.all / 20 * 19
+    }
+}
+
+fn least_rows(all: u64) -> u64 {
+    all / 64
+}
+
+fn as_size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+impl Server {
+    /// Keeps the process within its memory, for as long as it runs.
+    pub async fn watch_memory(self: Arc<Self>) {
+        let total = system::total_memory();
+        loop {
+            sleep(LOOK).await;
+            let config = self.settings.config();
+            let shares = MemoryShares::within(total, config.maxmemory, config.max_in_flight);
+            drop(config);
+            self.clients.buffers.set_limit(shares.part(8));
+            let node = self.node();
+            let env = node.coordinator.env.clone();
+            blocking(&*env, move || fit(&node, &shares)).await;
+        }
+    }
+}
+
+/// Gives back free pages and cached rows if the process takes too much, and lets the cache grow again if it does not. Blocks.
+fn fit(node: &Node, shares: &MemoryShares) {
+    let replica = node.replica();
+    let in_flight = replica.pages().budget().used() as u64;
+    let resident = || system::resident().saturating_sub(if shares.is_set { 0 } else { in_flight });
+    if resident() > shares.tight() {
+        system::purge();
+    }
+    let capacity = replica.cache_capacity();
+    let next = shares.next_rows(capacity, replica.cache_bytes(), resident());
+    if next != capacity {
+        replica.set_cache_bytes(next);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn the_shares_of_a_limit_add_up_to_no_more_than_it() {
+        for all in [1, 128 * MIB, 512 * MIB, 3 * GIB, 200 * GIB] {
+            let it = MemoryShares::within(16 * GIB, Some(all), None);
+            let sum = BASE + it.rows + it.blocks + it.segment * SEGMENTS + it.in_flight;
+            assert_eq!(sum, all.max(LEAST));
+        }
+    }
+
+    #[test]
+    fn without_a_limit_a_node_takes_a_quarter_and_large_values_beside_that() {
+        let shares = MemoryShares::within(GIB, None, None);
+        assert_eq!((shares.all, shares.part(8)), (GIB / 4, usize::MAX));
+        assert!(shares.in_flight > 512 * MIB && shares.all + shares.in_flight < GIB);
+    }
+
+    #[test]
+    fn the_row_cache_yields_to_other_memory_and_comes_back() {
+        let shares = MemoryShares::within(16 * GIB, Some(512 * MIB), None);
+        let settle = |mut capacity, others| {
+            for _ in 0..500 {
+                capacity = shares.next_rows(capacity, capacity, others + capacity);
+            }
+            capacity
+        };
+        let squeezed = settle(shares.rows, 420 * MIB);
+        assert!((28 * MIB..=67 * MIB).contains(&squeezed), "{squeezed}");
+        assert_eq!(settle(squeezed, 600 * MIB), 8 * MIB);
+        assert_eq!(settle(squeezed, 200 * MIB), shares.rows);
+    }
+}

@@ -1,0 +1,82 @@
+//! The fast paths of real nodes: changes in batches, and reads under leases.
+
+use super::process::{Cluster, eventually, signal};
+use super::wire::{Value, request};
+
+const DEPTH: i64 = 2_000;
+
+/// A key that the node at a place coordinates.
+fn key_of(cluster: &Cluster, place: usize) -> String {
+    let mut wire = cluster.nodes[place].wire();
+    let mut is_own = |key: &String| {
+        let trace = wire.say(&format!("DYNAMO.TRACE GET {key}"));
+        let mut steps = trace.field("steps").items().iter();
+        !steps.any(|step| step.items()[2].text().starts_with("sends it on"))
+    };
+    (0..).map(|n| format!("k{n}")).find(&mut is_own).unwrap()
+}
+
+/// The founder is among the coordinators, with partitions that nobody has ever claimed.
+fn await_leases(cluster: &Cluster, place: usize, key: &str) {
+    let (node, name) = (&cluster.nodes[place], "redynamo_leased_reads_total");
+    let before = node.figure(name);
+    eventually("a read is answered under leases", || {
+        node.wire().call(&["GET", key]);
+        node.figure(name) > before
+    });
+}
+
+#[test]
+fn a_pipeline_on_one_key_is_evaluated_in_order_and_replicated_in_a_few_batches() {
+    let cluster = Cluster::of(3, &[]);
+    for (place, node) in cluster.nodes.iter().enumerate() {
+        let key = key_of(&cluster, place);
+        await_leases(&cluster, place, &key);
+        let names = [["INCR", &key], ["INCR", &key], ["GET", &key]];
+        let requests: Vec<_> = (0..DEPTH)
+            .flat_map(|_| names.map(|it| request(&it)))
+            .collect();
+        let replies = node.wire().pipeline(&requests);
+        for (replies, round) in replies.chunks(3).zip(1..) {
+            let shown = Value::from((2 * round).to_string().as_str());
+            assert_eq!(
+                replies,
+                [Value::Int(2 * round - 1), Value::Int(2 * round), shown]
+            );
+        }
+        let changes = || node.figure("redynamo_stream_changes_total");
+        eventually("both replicas have all", || changes() >= 4 * DEPTH as u64);
+        let batches = node.figure("redynamo_stream_batches_total");
+        assert!(changes() > 5 * batches, "{} in {batches}", changes());
+    }
+}
+
+#[test]
+fn a_coordinator_that_was_stopped_under_leases_reads_what_was_written_meanwhile() {
+    let cluster = Cluster::of(3, &["--strict-databases", "all"]);
+    let key = key_of(&cluster, 1);
+    let (mut reader, mut writer) = (cluster.nodes[1].wire(), cluster.nodes[0].wire());
+    assert_eq!(writer.call(&["SET", &key, "old"]), Value::from("OK"));
+    await_leases(&cluster, 1, &key);
+    signal(cluster.nodes[1].pid(), "STOP");
+    eventually("another node coordinates", || {
+        writer.call(&["SET", &key, "new"]) == Value::from("OK")
+    });
+    // It finds this request before anything else when it goes on.
+    reader.send(&request(&["GET", &key])).unwrap();
+    signal(cluster.nodes[1].pid(), "CONT");
+    assert_ne!(reader.read().unwrap(), Value::from("old"));
+}
+
+#[test]
+fn the_setting_turns_leases_off() {
+    let cluster = Cluster::of(3, &[]);
+    let (key, node) = (key_of(&cluster, 2), &cluster.nodes[2]);
+    await_leases(&cluster, 2, &key);
+    let mut wire = node.wire();
+    assert_eq!(wire.say("CONFIG SET read-leases no"), Value::from("OK"));
+    let before = node.figure("redynamo_leased_reads_total");
+    let report = wire.say(&format!("DYNAMO.WITH REPORT GET {key}"));
+    assert_eq!(*report.field("answered"), Value::Int(2));
+    assert_eq!(node.figure("redynamo_leased_reads_total"), before);
+}

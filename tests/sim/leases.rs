@@ -1,0 +1,169 @@
+//! Read leases: when reads ask nobody, and that a deposed coordinator's never outlast its successor's first write.
+
+use std::time::Duration;
+
+use redynamo::base::id::{Db, Partition, Region};
+use redynamo::commands::core::session::Quorum;
+use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
+use redynamo::sim::{Plant, SimConfig};
+use tokio::time::{Instant, sleep};
+
+use super::ranked::{Cluster, SLOPPY, STRICT, bulk};
+use super::scenarios::{config, explained, started_with};
+use super::simulate;
+
+const REGION: Region = Region {
+    db: Db(0),
+    partition: Partition(0),
+};
+
+/// Three nodes whose coordinator has `k`, has been read from for `ms`, and holds leases.
+async fn leased(config: SimConfig, plant: Option<Plant>, ms: u64) -> Cluster {
+    let cluster = Cluster::in_world(started_with(config, ms, plant).await).await;
+    assert_eq!(cluster.insist(0, STRICT, "SET k old").await, Reply::ok());
+    sleep(Duration::from_secs(3)).await;
+    assert!(!holds(&cluster), "without reads there are no leases");
+    assert!(holds_after_reads(&cluster, ms).await);
+    cluster
+}
+
+fn holds(cluster: &Cluster) -> bool {
+    cluster.node(0).coordinator.leases.hold(REGION)
+}
+
+async fn holds_after_reads(cluster: &Cluster, ms: u64) -> bool {
+    let end = Instant::now() + Duration::from_millis(ms);
+    while Instant::now() < end {
+        assert_eq!(cluster.ask(0, STRICT, "GET k").await, bulk("old"));
+        sleep(Duration::from_millis(3)).await;
+    }
+    holds(cluster)
+}
+
+fn cut_off_the_coordinator(cluster: &Cluster) {
+    [1, 2]
+        .into_iter()
+        .for_each(|other| cluster.part(0, other, Some(Cut::Refuse)));
+}
+
+/// What a read of `k` reports of how it was answered.
+async fn reported(cluster: &Cluster, quorum: Quorum) -> Vec<(Reply, Reply)> {
+    let quorum = Quorum {
+        report: true,
+        ..quorum
+    };
+    match cluster.ask(0, quorum, "GET k").await {
+        Reply::Map(pairs) => pairs,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_read_asks_nobody_while_leases_hold_and_says_so() {
+    simulate(async {
+        let cluster = leased(config(3, 3, 1), None, 100).await;
+        let says_leased = (bulk("leased"), Reply::Int(1));
+        let began = Instant::now();
+        assert!(reported(&cluster, SLOPPY).await.contains(&says_leased));
+        let steps = explained(&cluster.world, cluster.order[0], "GET k").await;
+        assert!(steps.contains(&"holds leases, and asks nobody".into()));
+        assert_eq!(began.elapsed(), Duration::ZERO, "{steps:?}");
+        let all = Quorum {
+            read: Some(3),
+            ..SLOPPY
+        };
+        assert!(!reported(&cluster, all).await.contains(&says_leased));
+        cluster.node(0).coordinator.leases.set_on(false);
+        assert!(!reported(&cluster, SLOPPY).await.contains(&says_leased));
+        cluster.world.end();
+    });
+}
+
+#[test]
+fn a_takeover_at_any_moment_of_a_lease_acknowledges_nothing_before_it_has_ended() {
+    let stale_reads = |plant| {
+        let moments = (100..240).step_by(7);
+        let runs = moments.flat_map(|ms| [-25_000, 25_000].map(|drift| (ms, drift)));
+        let is_stale = |(ms, drift): &(u64, i64)| {
+            simulate(async {
+                let drift = *drift;
+                let config = SimConfig {
+                    drift,
+                    ..config(3, 3, 1)
+                };
+                let cluster = leased(config, plant, *ms).await;
+                cut_off_the_coordinator(&cluster);
+                // As if they had seen its process end, so that they take over at once.
+                let former = cluster.world.id(cluster.order[0]);
+                (1..3).for_each(|place| cluster.node(place).gossip.lost(former));
+                assert_eq!(cluster.insist(1, STRICT, "SET k new").await, Reply::ok());
+                let read = cluster.ask(0, STRICT, "GET k").await;
+                cluster.world.end();
+                read == bulk("old")
+            })
+        };
+        runs.filter(is_stale).count()
+    };
+    assert_eq!(stale_reads(None), 0);
+    assert!(stale_reads(Some(Plant::LeaseTooLong)) > 0);
+}
+
+#[test]
+fn a_coordinator_that_stood_still_notices_before_it_answers() {
+    let read = |plant| {
+        simulate(async move {
+            let cluster = leased(config(3, 3, 1), plant, 100).await;
+            cluster.world.set_paused(cluster.order[0], true);
+            cut_off_the_coordinator(&cluster);
+            assert_eq!(cluster.insist(1, STRICT, "SET k new").await, Reply::ok());
+            cluster.world.set_paused(cluster.order[0], false);
+            let read = cluster.ask(0, STRICT, "GET k").await;
+            cluster.world.end();
+            read
+        })
+    };
+    assert!(read(None).is_error());
+    assert_eq!(read(Some(Plant::PauseUnnoticed)), bulk("old"));
+}
+
+#[test]
+fn a_claim_waits_for_a_lease_only_if_its_holder_does_not_answer() {
+    let waited = |is_cut_off| {
+        simulate(async move {
+            let cluster = leased(config(3, 3, 1), None, 100).await;
+            if is_cut_off {
+                cut_off_the_coordinator(&cluster);
+            }
+            let (began, terms) = (Instant::now(), cluster.node(1).coordinator.terms.clone());
+            assert_eq!(terms.claim(&[Partition(0)]).await.len(), 1);
+            assert!(!holds(&cluster));
+            cluster.world.end();
+            began.elapsed()
+        })
+    };
+    assert!(waited(false) < Duration::from_millis(50));
+    assert!(waited(true) > Duration::from_millis(100));
+}
+
+/// It may have lost the terms that it knew, and have rows that it got under them.
+#[test]
+fn an_owner_that_started_again_is_asked_for_no_lease_until_it_was_pulled_from() {
+    simulate(async {
+        let cluster = leased(config(3, 3, 1), None, 100).await;
+        let (leases, owner) = (&cluster.node(0).coordinator.leases, cluster.node(1));
+        let is_asked = || !leases.request(owner.me).terms.is_empty();
+        assert!(is_asked());
+        let life = || cluster.node(0).membership().members[&owner.me].incarnation;
+        cluster.kill(1);
+        cluster.revive(1);
+        while life() == 1 {
+            holds_after_reads(&cluster, 1).await;
+        }
+        assert!(!is_asked());
+        assert!(holds_after_reads(&cluster, 5_000).await && is_asked());
+        cluster.kill(2);
+        assert!(holds_after_reads(&cluster, 3_000).await, "one is enough");
+        cluster.world.end();
+    });
+}
