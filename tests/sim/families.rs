@@ -62,11 +62,7 @@ fn must_see(plant: Plant, families: &str, likely: &[u64]) {
 
 #[test]
 fn clients_of_every_type_see_what_is_done_twice() {
-    must_see(
-        Plant::ForwardedTwice,
-        "kghzpxy",
-        &[1, 9, 22, 40, 50, 176, 286],
-    );
+    must_see(Plant::ForwardedTwice, "kghzpxy", &[1, 9, 40, 48, 50, 637]);
 }
 
 /// Only queues show this bug to clients: an element that was taken is handed out again.
@@ -77,10 +73,10 @@ fn clients_of_queues_see_what_was_replaced_and_stays() {
 
 #[test]
 fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
-    must_see(Plant::AcknowledgedUnapplied, "kghzpxy", &[49, 93, 123, 537]);
+    must_see(Plant::AcknowledgedUnapplied, "kghzpxy", &[123, 147, 537]);
 }
 
 #[test]
 fn clients_of_every_type_see_half_a_batch() {
-    must_see(Plant::BatchTorn, "kghzpxy", &[133, 179, 228, 441]);
+    must_see(Plant::BatchTorn, "kghzpxy", &[133, 179, 320, 441]);
 }

@@ -18,8 +18,8 @@ const SEEDS_TO_FIND: u64 = 1000;
 
 /// Seeds that are tried first for bugs that few seeds show. That only saves time: where one no longer does, the others are tried.
 const LIKELY: &[(Plant, u64)] = &[
-    (Plant::ClockAfterTrees, 518),
-    (Plant::ClearUnheard, 366),
+    (Plant::ClockAfterTrees, 322),
+    (Plant::ClearUnheard, 928),
     (Plant::WipeUnnoticed, 378),
     (Plant::AmnesiaIgnored, 942),
     (Plant::LayoutUnheard, 202),
@@ -28,6 +28,11 @@ const LIKELY: &[(Plant, u64)] = &[
     (Plant::RemovedHeard, 191),
     (Plant::BatchUnapplied, 81),
     (Plant::PauseUnnoticed, 337),
+    (Plant::LeaseKeptOverLayouts, 378),
+    (Plant::TwoCoordinators, 901),
+    (Plant::SilenceIsConsent, 125),
+    (Plant::DotsReused, 175),
+    (Plant::HeldInWordOnly, 94),
 ];
 
 /// Bugs that the simulator does not show yet in so many seeds: its weather does not bring about what they take. They are
