@@ -234,7 +234,11 @@ mod tests {
                     0 => committed = Ticket(ticket.0 - 1),
                     1..=3 => table.remove_blank(hash, committed),
                     kind => {
-                        let cell = (kind > 4).then(|| cell(ticket.0)).unwrap_or_default();
+                        let cell = if kind > 4 {
+                            cell(ticket.0)
+                        } else {
+                            Arc::default()
+                        };
                         table.put(hash, cell.clone(), ticket, committed);
                         model.insert(hash, (cell, ticket));
                     }
