@@ -128,8 +128,9 @@ async function writeWhile(happen) {
   const writers = [
     writer(`${WRITERS} in cluster mode`, (key) => client.incr(key), WRITERS, WRITERS * MOST_ERRORS),
     writer('one in cluster mode', (key) => lone.incr(key), 1, MOST_ERRORS),
-    // Of the one command that a node may have taken along with it nobody can say whether it was done.
-    writer('one in plain mode', (key) => plain.incr(key), 1, 1, /UNKNOWN/),
+    // Of a command that was sent to a dying node nobody can say whether it was done. Each of the two others may send one
+    // before it sees its link end, since a node that has lost the coordinator asks one that still has it.
+    writer('one in plain mode', (key) => plain.incr(key), 1, 2, /UNKNOWN/),
   ]
   await sleep(500)
   await happen()

@@ -163,9 +163,9 @@ def write_while(clustered, happen):
     [writer.join() for writer in writers]
     for name, (writes, errors, longest) in seen.items():
         say(f"{name}: {writes} writes, {len(errors)} errors, the longest took {longest:.3f} s; {errors[:3]}")
-        # Of the one command that a node may have taken along with it nobody can say whether it was done: the library tries
-        # that again if it takes the cluster for one.
-        assert len(errors) <= (0 if name == "clustered" else 1), errors
+        # Of a command that was sent to a dying node nobody can say whether it was done, and each of the two others may send
+        # one before it sees its link end. The library tries those again if it takes the cluster for one.
+        assert len(errors) <= (0 if name == "clustered" else 2), errors
         assert longest <= LONGEST_STALL, longest
 
 
