@@ -210,3 +210,38 @@ fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
         world.end();
     });
 }
+
+/// A takeover waits for the large writes of its rival, so two that were deposed would wait for each other.
+#[test]
+fn nobody_waits_for_a_large_write_that_was_deposed() {
+    simulate(async {
+        let (world, key, _) = slow_cluster(0).await;
+        let coordinator = world.node(1).unwrap().0.coordinator.clone();
+        let partition = coordinator.region_of(Db(0), key.as_bytes()).partition;
+        let is_waited_for = || !coordinator.terms.with_slow_writes(&[partition]).is_empty();
+        let latest = |at: usize| {
+            world
+                .node(at)
+                .unwrap()
+                .0
+                .replica()
+                .terms()
+                .latest(partition)
+        };
+        let large = tokio::spawn(set_large(world.clone(), key.clone()));
+        while !is_waited_for() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let rival = latest(1).next(world.id(2));
+        for at in [0, 2] {
+            let node = world.node(at).unwrap().0;
+            node.replica().terms().adopt(partition, rival).unwrap();
+        }
+        while latest(1) <= rival {
+            assert!(!large.is_finished());
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert!(!is_waited_for(), "it is taking over again");
+        world.end();
+    });
+}

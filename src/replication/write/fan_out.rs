@@ -432,7 +432,7 @@ impl FanOut {
             .map(|(replica_slot, _)| replica_slot.node)
     }
 
-    /// No client waits for it any more, so no new coordinator has to.
+    /// No client waits for its acknowledgements any more, so no new coordinator has to.
     pub(super) fn release_term(&mut self) {
         self.slow = None;
     }
