@@ -69,6 +69,7 @@ SHOWN = {
 STILL = {
     "internals / Hedges / asked": "no owner of a key is left to be asked one more",
     "internals / Hedges / won": "the same",
+    "internals / Reads under leases / reads": "where W is N, a quorum read needs no other replica",
     "internals / Sent and delivered / skipped": "it takes more hints than hint-limit",
     "internals / Changes of coordinator / deposed": "a write has to be on its way at that moment",
     "internals / Forwards / twice": "two nodes have to take different ones for the coordinator at that moment",
@@ -147,11 +148,14 @@ class Run:
                 node.wire().ask("CONFIG", "SET", name.replace("_", "-"), value)
 
     def write(self, nodes, *prefix):
-        """So many keys through each node, each with a value of its own."""
+        """So many keys through each node, each with a value of its own. Gives the replies that there were."""
+        replies = set()
         for node in nodes:
             wire = node.wire()
             for first in range(0, BOTH, 100):
-                wire.pipeline([(*prefix, "SET", f"both:{n}", node.name * 50) for n in range(first, first + 100)])
+                commands = [(*prefix, "SET", f"both:{n}", node.name * 50) for n in range(first, first + 100)]
+                replies.update(map(str, wire.pipeline(commands)))
+        return replies
 
 
 def slow(run):
@@ -360,7 +364,12 @@ def check(run, options):
         if not options.faults or fault.__name__ in options.faults:
             fault(run)
     # A write to a key that has siblings replaces them all.
-    run.write([run.one])
+    # It may be refused while a store is opened again.
+    run.cluster.wait_until_whole()
+    deadline = time.monotonic() + PATIENCE
+    while (replies := run.write([run.one])) != {"OK"} and time.monotonic() < deadline:
+        print("not yet written:", replies, flush=True)
+        time.sleep(1)
     run.expect_quiet()
     check_links(run.prometheus, run.tally)
     if not options.faults:
