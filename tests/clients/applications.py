@@ -143,7 +143,8 @@ class Acknowledged(huey.storage.RedisStorage):
 
     def __init__(self, *args, worker, **options):
         super().__init__(*args, **options)
-        self.given = f"{self.queue_key}.given.{worker}"
+        # In the slot of the queue: a move across slots has two steps, and a node that dies between them takes the task along.
+        self.given = f"{{{self.queue_key}}}.given.{worker}"
 
     def reserve(self):
         # It has one task at a time: what is there when it asks for another one never reached it, or was not done.
