@@ -199,6 +199,12 @@ impl LayoutChanges {
         }));
     }
 
+    /// Whether a client's command may be waiting for large work. Only members hear of its progress, so this node stays one.
+    fn may_await_large_work(&self) -> bool {
+        let coordinator = &self.core.coordinator;
+        coordinator.load.now().0 > 0 && coordinator.progress.later(None).is_some()
+    }
+
     /// Waits for a moment in which no client's command is under way, but not for ever: they may come all the time.
     async fn finish_commands(&self) {
         let end = Instant::now() + self.core.options.peer_timeout;
@@ -225,7 +231,7 @@ impl LayoutChanges {
         let latest = membership.latest();
         let has_place = latest.member(self.core.me).is_some();
         if membership.state_of(&own) == MemberState::Leaving && !has_place && self.holds_nothing() {
-            return membership.remove(self.core.me);
+            return !self.may_await_large_work() && membership.remove(self.core.me);
         }
         let mut news = false;
         if own.state == MemberState::Up && !has_place && !membership.has_wish(self.core.me) {

@@ -16,7 +16,7 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
 use tokio::time::{Instant, sleep};
 
-use super::scenarios::{config, coordinated_by, send, started};
+use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
 
 const LEN: usize = 30_000;
@@ -242,6 +242,32 @@ fn nobody_waits_for_a_large_write_that_was_deposed() {
             sleep(Duration::from_millis(1)).await;
         }
         assert!(!is_waited_for(), "it is taking over again");
+        world.end();
+    });
+}
+
+#[test]
+fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
+    simulate(async {
+        let (world, key, _) = slow_cluster_of(4, 0).await;
+        for own in keys_of(&world, 0).take(10) {
+            assert_eq!(send(&world, 1, &format!("SET {own} a")).await, Reply::ok());
+        }
+        let (leaving, node) = (world.node(0).unwrap().0, world.id(0));
+        leaving.layout.wish(&Wish::Leave(node), true).unwrap();
+        // From then on no change of layout waits for its commands.
+        let has_handed_over = || {
+            let view = leaving.coordinator.view.load();
+            !view.epoch.is_changing() && view.ring.partitions().iter().all(|at| !view.owns(at))
+        };
+        while !has_handed_over() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let large = tokio::spawn(set_large(world.clone(), key));
+        assert_eq!(large.await.unwrap(), Reply::ok());
+        sleep(Duration::from_secs(30)).await;
+        let view = world.node(1).unwrap().0.coordinator.view.load_full();
+        assert!(!view.nodes.contains_key(&node), "it leaves afterwards");
         world.end();
     });
 }
