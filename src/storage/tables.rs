@@ -248,6 +248,13 @@ impl Tables {
         })
     }
 
+    /// Whether every tree has too few unmerged tables for a merge.
+    #[cfg(test)]
+    pub fn are_merged(&self) -> bool {
+        self.all_trees()
+            .all(|tree| tree.tree.l0_run_count() < UNMERGED.into())
+    }
+
     /// Merges tables until that is not needed anywhere, there is no room for it, or `stop` says so. Beside everything else.
     /// Says whether anything was done.
     pub fn merge(&self, room: &dyn Fn() -> Room, stop: &dyn Fn() -> bool) -> Result<bool, String> {

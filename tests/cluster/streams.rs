@@ -3,7 +3,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, TIMEOUT};
+use super::process::{Cluster, TIMEOUT, eventually};
 use super::wire::{Value, Wire, request};
 
 fn begin(wire: &mut Wire, line: &str) {
@@ -95,10 +95,10 @@ fn every_entry_goes_to_one_of_those_who_wait_in_a_group() {
         let mut wires: Vec<Wire> = cluster.nodes.iter().map(|node| node.wire()).collect();
         (0..ENTRIES).for_each(|n| drop(wires[n % 3].say(&format!("XADD s * f {n}"))));
         // A reader that gets two end marks leaves another without one.
-        while !readers.iter().all(|reader| reader.is_finished()) {
+        eventually("all readers have ended", || {
             wires[0].say("XADD s * f end");
-            sleep(Duration::from_millis(5));
-        }
+            readers.iter().all(|reader| reader.is_finished())
+        });
         readers
             .into_iter()
             .flat_map(|reader| reader.join().unwrap())

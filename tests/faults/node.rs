@@ -179,7 +179,9 @@ impl Node {
                 .flatten()
                 .flatten()
         };
+        let began = std::time::Instant::now();
         while threads().any(|thread| runs(&thread)) {
+            assert!(began.elapsed().as_secs() < 120, "the process does not stop");
             std::thread::sleep(Duration::from_millis(1));
         }
     }

@@ -56,12 +56,20 @@ fn all(store: &DiskStore, space: Space) -> Vec<(Bytes, Bytes)> {
     rows
 }
 
-/// Until every full segment is in tables.
-fn flushed(store: &DiskStore) {
-    while store.usage().flushes_pending > 0 {
+/// Waits for the store's threads, and fails if they never get there.
+fn eventually(store: &DiskStore, what: &str, is_so: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
         store.tend().unwrap();
+        let is_late = began.elapsed() > Duration::from_secs(120);
+        assert!(!is_late, "never {what}: {:?}", store.usage());
         thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Until every full segment is in tables.
+fn flushed(store: &DiskStore) {
+    eventually(store, "flushed", || store.usage().flushes_pending == 0);
 }
 
 fn segments(path: &Path) -> Vec<PathBuf> {
@@ -253,9 +261,7 @@ fn writes_wait_for_room_and_say_so_beforehand() {
         assert!(usage.memtable_bytes < 2 * 2_100, "{usage:?}");
     }
     flushed(&store);
-    while !store.is_ready() {
-        thread::sleep(Duration::from_millis(1));
-    }
+    eventually(&store, "ready", || store.is_ready());
     assert_eq!(all(&store, Space::Data).len(), 600);
 }
 
@@ -272,10 +278,9 @@ fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more()
         );
     }
     flushed(&store);
-    // Eight unmerged ones of a space are too many.
-    while store.usage().tables >= 18 || store.shared.tables.behind(store.shared.room()) {
-        thread::sleep(Duration::from_millis(5));
-    }
+    // Each tree on its own: how many tables all have together depends on when the merges happened to begin.
+    eventually(&store, "merged", || store.shared.tables.are_merged());
+    assert!(store.usage().compactions_done > 0);
     let rows = all(&store, Space::Data);
     assert_eq!(rows.len(), 90);
     assert!(
