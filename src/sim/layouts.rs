@@ -92,13 +92,17 @@ impl World {
         serves
     }
 
-    /// Ends nodes that are no members any more.
-    pub fn bury(&self) {
+    /// Ends nodes that are no members any more. Like a real process, each first answers the commands that it has.
+    pub async fn bury(&self) {
         for at in 0..self.len() {
-            let is_dismissed = self
-                .node(at)
-                .is_some_and(|(node, _)| node.members.why_dismissed().is_some());
-            if is_dismissed && self.takes_along(at) {
+            let dismissed = || {
+                let node = self.node(at).map(|(node, _)| node);
+                node.filter(|node| node.members.why_dismissed().is_some())
+            };
+            if let Some(node) = dismissed() {
+                node.be_forgotten().await;
+            }
+            if dismissed().is_some() && self.takes_along(at) {
                 self.crash(at, Crash::Stop);
                 self.set_part(at, MachineRole::Gone);
             }
@@ -123,7 +127,7 @@ impl World {
     pub async fn rests(&self, timeout: Duration) -> Result<(), String> {
         let end = Instant::now() + timeout;
         loop {
-            self.bury();
+            self.bury().await;
             self.remove_the_gone();
             let nodes: Vec<Arc<Node>> = (0..self.len())
                 .filter_map(|at| self.node(at))
@@ -280,7 +284,7 @@ impl Source {
     pub(super) async fn operate(mut self) {
         loop {
             self.pause(200, 2_500).await;
-            self.world.bury();
+            self.world.bury().await;
             let acts = self.acts();
             let (spares, replicas) = {
                 let spares =

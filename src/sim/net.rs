@@ -28,6 +28,9 @@ use crate::node::Node;
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::{Request, Response};
 
+/// Room for most frames: growing each from nothing is a noticeable part of a run.
+const USUAL_FRAME_BYTES: usize = 512;
+
 /// What happens to what is sent over a cut link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
@@ -308,7 +311,7 @@ impl Net {
             asked,
             answer,
         });
-        let mut wire = BytesMut::new();
+        let mut wire = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut wire, call, |out| request.put(features, out));
         if self.repeats(&mut state, request) {
             state.send(
@@ -435,7 +438,7 @@ impl Net {
     }
 
     fn respond(&self, call: u64, from: NodeLife, to: NodeLife, response: Response) {
-        let mut wire = BytesMut::new();
+        let mut wire = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut wire, call, |out| response.put(out));
         self.state.lock().send(
             Event::Response {
@@ -552,10 +555,8 @@ impl Net {
     fn trace(&self, what: &str, from: NodeLife, to: NodeLife, wire: &[u8]) {
         self.delivered
             .fetch_add(wire.len() as u64, Ordering::Relaxed);
-        let mut event = what.as_bytes().to_vec();
-        event.extend_from_slice(&from.0.0.to_be_bytes());
-        event.extend_from_slice(&to.0.0.to_be_bytes());
-        event.extend_from_slice(wire);
+        let ends = [from.0.0.to_be_bytes(), to.0.0.to_be_bytes()];
+        let event = [what.as_bytes(), ends.as_flattened(), wire].concat();
         self.oracle.lock().trace(self.now_ms(), &event);
     }
 }
@@ -582,7 +583,7 @@ fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
         .get(&node.me)
         .map_or(FEATURES, |standing| standing.member.features);
     let is_as_for = |features| {
-        let mut expected = BytesMut::new();
+        let mut expected = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut expected, 0, |out| request.put(features, out));
         expected.len() == sent
     };

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::base::codec::Reader;
 use crate::base::id::{ActorId, Db, Region};
@@ -67,10 +67,7 @@ impl Oracle {
 
     /// Takes an event into the trace.
     pub fn trace(&mut self, at_ms: u64, what: &[u8]) {
-        let mut event = self.trace.to_be_bytes().to_vec();
-        event.extend_from_slice(&at_ms.to_be_bytes());
-        event.extend_from_slice(what);
-        self.trace = xxh3_64(&event);
+        self.trace = xxh3_64_with_seed(what, self.trace.wrapping_add(at_ms));
         self.events += 1;
     }
 

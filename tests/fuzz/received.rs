@@ -26,7 +26,7 @@ fn target(name: &'static str) -> Target {
 
 /// Every number that a message may begin with, before zeros and before ones.
 fn beginnings() -> Vec<Vec<u8>> {
-    (0..50u8)
+    (0..64u8)
         .flat_map(|number| [0, 1].map(|byte| [vec![number], vec![byte; 60]].concat()))
         .collect()
 }
