@@ -143,25 +143,8 @@ impl Node {
             Request::Writing(partitions) => now(Response::Terms(
                 self.coordinator.terms.with_slow_writes(&partitions),
             )),
-            Request::Row { region, row, dots } => {
-                if !self.replica().knows(region) {
-                    now(stranger(region))
-                } else if self.replica().identity().is_amnesiac() {
-                    // The peer would take the rows that this node has lost for never written.
-                    now(Response::NonVoting)
-                } else {
-                    match self.replica().answer(region, &row, &dots) {
-                        // The peer may count this node among those that have it.
-                        Ok(answer) => {
-                            let transfers = &self.coordinator.transfers;
-                            let answer =
-                                transfers.to_answer(from, Some(region), Response::Row(answer));
-                            self.stored(self.replica().submitted(region), answer)
-                        }
-                        Err(fault) => now(refused(fault)),
-                    }
-                }
-            }
+            Request::Row { region, row, dots } => self.answer_row(from, region, &row, &dots),
+            Request::Rows(questions) => self.answer_rows(&questions),
             Request::Roots(partitions) => {
                 let all = partitions
                     .iter()

@@ -1,5 +1,5 @@
-//! Batches of a coordinator's [stream of changes](crate::replication::change_stream): applied in one go, committed together and
-//! acknowledged with one number.
+//! Batches of a coordinator's [stream of changes](crate::replication::change_stream): applied region by region, committed together
+//! and acknowledged with one number.
 //!
 //! A change that has to wait goes on by itself, and its sender asks for its answer apart. It is not sent again: applied a
 //! second time, it would seem to be in conflict with the changes after it.
@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use futures_util::future::{FutureExt, Shared};
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use super::Node;
@@ -22,6 +21,17 @@ use crate::storage::Ticket;
 /// Changes whose rows are prefetched together.
 const AT_ONCE: usize = 16;
 
+/// A change with its number in its batch.
+type Numbered<'a> = (u32, &'a Request);
+
+/// What has come of a batch so far.
+#[derive(Default)]
+struct BatchOutcome {
+    exceptions: Vec<(u32, Exception)>,
+    /// The commit that the acknowledgement waits for.
+    ticket: Ticket,
+}
+
 /// The answers to delayed changes, until their senders have had time to ask for them.
 #[derive(Default, Clone)]
 pub(super) struct DelayedAnswers(Arc<Mutex<BTreeMap<u64, Shared<Answer>>>>);
@@ -30,23 +40,24 @@ impl Node {
     /// Answers [`Request::Changes`].
     pub(super) fn receive_batch(self: &Arc<Self>, from: NodeId, batch: &ChangeBatch) -> Answer {
         let (began, now_ms) = (Instant::now(), self.env.now_ms());
-        let (mut count, mut exceptions, mut ticket) = (0, Vec::new(), Ticket::default());
-        let mut changes = batch.changes();
-        let mut some = SmallVec::<[Request; AT_ONCE]>::new();
-        loop {
-            some.extend(changes.by_ref().take(AT_ONCE));
-            if some.is_empty() {
-                break;
-            }
+        let changes: Vec<Request> = batch.changes().collect();
+        for some in changes.chunks(AT_ONCE) {
             let deltas = some.iter().filter_map(Request::delta);
             self.replica().look_at_deltas(deltas);
-            for change in &some {
-                let exception = self.take_streamed(from, change, now_ms, &mut ticket);
-                exceptions.extend(exception.map(|exception| (count, exception)));
-                count += 1;
-            }
-            some.clear();
         }
+        // Terms are per partition, so only changes of different partitions may change places.
+        let mut sorted: Vec<Numbered> = (0..).zip(&changes).collect();
+        sorted.sort_by_key(|(_, change)| change.region().map(|region| region.partition));
+        let mut outcome = BatchOutcome::default();
+        for run in sorted.chunk_by(|a, b| a.1.region() == b.1.region()) {
+            self.take_run(from, run, now_ms, &mut outcome);
+        }
+        let BatchOutcome {
+            mut exceptions,
+            ticket,
+        } = outcome;
+        exceptions.sort_unstable_by_key(|(number, _)| *number);
+        let count = changes.len() as u32;
         let acknowledgement = Acknowledgement { count, exceptions };
         let stored = self.stored(ticket, Response::UpTo(acknowledgement));
         let note = move |_: &Response| {
@@ -56,29 +67,60 @@ impl Node {
         stored.inspect(note).boxed()
     }
 
-    /// Applies a change if that can be done at once, and raises `ticket` to the commit that its answer waits for.
-    fn take_streamed(
+    /// Takes the changes of one region in order. One that is delayed may make those behind it wait as well.
+    fn take_run(
         self: &Arc<Self>,
         from: NodeId,
-        change: &Request,
+        mut run: &[Numbered],
         now_ms: u64,
-        ticket: &mut Ticket,
-    ) -> Option<Exception> {
-        if !self.may_apply_at_once(change) {
-            return Some(self.delay(self.answer(from, change.clone())));
+        outcome: &mut BatchOutcome,
+    ) {
+        loop {
+            let ready = run.iter().take_while(|it| self.may_apply_at_once(it.1));
+            let (ready, rest) = run.split_at(ready.count());
+            self.apply_together(from, ready, now_ms, outcome);
+            let Some(((number, waits), rest)) = rest.split_first() else {
+                return;
+            };
+            let delayed = self.delay(self.answer(from, Request::clone(waits)));
+            outcome.exceptions.push((*number, delayed));
+            run = rest;
         }
-        match self.apply_delta(change, now_ms) {
-            Ok(applied) if applied.needs_only_its_commit() => {
-                *ticket = applied.ticket.max(*ticket);
-                Exception::of(&applied.response)
-            }
-            Ok(applied) => Some(self.delay(self.acknowledge(from, applied))),
-            Err(_) => Some(Exception::Refused),
+    }
+
+    /// Applies changes of one region under one lock.
+    fn apply_together(
+        self: &Arc<Self>,
+        from: NodeId,
+        changes: &[Numbered],
+        now_ms: u64,
+        outcome: &mut BatchOutcome,
+    ) {
+        let Some(region) = changes.first().and_then(|(_, first)| first.region()) else {
+            return;
+        };
+        let deltas = changes.iter().filter_map(|(_, change)| match change {
+            Request::Apply {
+                delta, conditional, ..
+            } => Some((delta, *conditional)),
+            _ => None,
+        });
+        let applied = self.replica().apply_all(region, deltas, now_ms);
+        for ((number, change), applied) in changes.iter().zip(applied) {
+            let exception = match applied.and_then(|applied| self.judge(change, applied)) {
+                Ok(applied) if applied.needs_only_its_commit() => {
+                    outcome.ticket = applied.ticket.max(outcome.ticket);
+                    Exception::of(&applied.response)
+                }
+                Ok(applied) => Some(self.delay(self.acknowledge(from, applied))),
+                Err(_) => Some(Exception::Refused),
+            };
+            outcome.exceptions.extend(exception.map(|it| (*number, it)));
         }
     }
 
     fn may_apply_at_once(&self, change: &Request) -> bool {
-        let Some(delta) = change.delta() else {
+        let Request::Apply { delta, .. } = change else {
             return false;
         };
         let (region, coordinator) = (delta.region, &self.coordinator);

@@ -18,6 +18,7 @@ use crate::causality::{Dot, RowChange, Text};
 use crate::metrics;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::{Request, Response};
+use crate::replica::Applied;
 use crate::replication::repair::sync::SyncError;
 use crate::storage::Ticket;
 
@@ -149,33 +150,29 @@ impl Node {
         Ok(self.acknowledge(from, applied).inspect(note).boxed())
     }
 
-    /// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away. If its coordinator was
-    /// deposed or had not seen all versions, the answer reports that instead of a plain acknowledgement.
-    pub(super) fn apply_delta(&self, request: &Request, now_ms: u64) -> Result<Unanswered, Fault> {
-        let replica = self.replica();
-        let (delta, applied, term, exact) = match request {
+    /// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away.
+    fn apply_delta(&self, request: &Request, now_ms: u64) -> Result<Unanswered, Fault> {
+        let applied = match request {
             Request::Apply {
-                delta,
-                term,
-                conditional,
-                exact,
-            } => (
-                delta,
-                replica.apply(delta, now_ms, *conditional)?,
-                *term,
-                *exact,
-            ),
+                delta, conditional, ..
+            } => self.replica().apply(delta, now_ms, *conditional),
             Request::Keep {
                 owner,
                 delta,
                 conditional,
-            } => (
-                delta,
-                replica.keep(*owner, delta, now_ms, *conditional)?,
-                None,
-                false,
-            ),
-            _ => return Err(Fault::Store("that is no delta".into())),
+            } => self.replica().keep(*owner, delta, now_ms, *conditional),
+            _ => Err(no_delta()),
+        };
+        self.judge(request, applied?)
+    }
+
+    /// The answer to a delta that was applied. If its coordinator was deposed or had not seen all versions, it reports that
+    /// instead of a plain acknowledgement.
+    pub(super) fn judge(&self, request: &Request, applied: Applied) -> Result<Unanswered, Fault> {
+        let (replica, delta) = (self.replica(), request.delta().ok_or_else(no_delta)?);
+        let (term, exact) = match request {
+            Request::Apply { term, exact, .. } => (*term, *exact),
+            _ => (None, false),
         };
         let (coordinator, region) = (&self.coordinator, delta.region);
         coordinator
@@ -233,4 +230,8 @@ impl Node {
         }
         .boxed()
     }
+}
+
+fn no_delta() -> Fault {
+    Fault::Store("that is no delta".into())
 }

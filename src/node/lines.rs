@@ -39,9 +39,13 @@ impl Node {
     /// Whether a request has to join the line of its region.
     pub(super) fn has_to_wait(&self, request: &Request, region: Region) -> bool {
         let keys = || request.keys().unwrap_or_else(KeySet::all);
-        is_long(request)
-            || self.coordinator.transfers.lines.has_waiting(region, keys)
-            || self.replica().is_held(region, &keys)
+        is_long(request) || self.are_keys_taken(region, &keys)
+    }
+
+    /// Whether long work holds some of these keys, or a request waits for them.
+    pub(super) fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+        self.coordinator.transfers.lines.has_waiting(region, keys)
+            || self.replica().is_held(region, keys)
     }
 
     /// Fetches a large request, and answers it.

@@ -18,6 +18,7 @@ mod loops;
 mod membership;
 mod missed_updates;
 mod resign;
+mod rows;
 mod shared;
 mod verify;
 mod watch;

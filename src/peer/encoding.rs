@@ -18,10 +18,11 @@ use super::parts::{
     read_claim, read_delta, read_kind, read_option, read_quorum, read_shape, read_snapshot,
     read_term,
 };
+use super::question::{RowQuestion, put_question, put_row_answer, read_row_answer};
 use super::scripts::{put_failover_log, put_notice, read_failover_log, read_notice};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition};
-use crate::causality::cell::{Cell, RowAnswer, RowChange};
+use crate::causality::cell::Cell;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
@@ -96,9 +97,13 @@ impl Request {
             }
             Request::Row { region, row, dots } => {
                 out.put_u8(5);
-                put_region(*region, out);
-                put_bytes(out, row);
-                put_dots(out, dots);
+                put_question(out, *region, row, dots);
+            }
+            Request::Rows(questions) => {
+                out.put_u8(56);
+                put_all(out, questions, |out, it| {
+                    put_question(out, it.region, &it.row, &it.dots)
+                });
             }
             Request::Roots(partitions) => {
                 out.put_u8(6);
@@ -328,11 +333,8 @@ impl Request {
                 region: read_region(reader)?,
                 dots: read_dots(reader)?,
             },
-            5 => Request::Row {
-                region: read_region(reader)?,
-                row: reader.bytes()?,
-                dots: read_dots(reader)?,
-            },
+            5 => RowQuestion::read(reader)?.alone(),
+            56 => Request::Rows(read_all(reader, RowQuestion::read)?),
             6 => Request::Roots(read_all(reader, |reader| reader.u16().map(Partition))?),
             7 => Request::Snapshot(read_region(reader)?),
             8 => Request::Leaves {

@@ -9,6 +9,7 @@ use super::awaited::Awaited;
 use super::batch::{Acknowledgement, ChangeBatch};
 use super::export::FeedStep;
 use super::idempotency::IdempotencyId;
+use super::question::RowQuestion;
 use super::scripts::FailoverUpdate;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
@@ -115,6 +116,8 @@ pub enum Request {
         /// My dots.
         dots: Vec<Dot>,
     },
+    /// Several [`Request::Row`]s.
+    Rows(Vec<RowQuestion>),
     /// Roots of your regions of these partitions, with a hash of their clocks.
     Roots(Vec<Partition>),
     /// What you know of a region, as of now: the beginning of a sync.
@@ -319,6 +322,8 @@ pub enum Response {
     Refused(String),
     /// The answer about a row.
     Row(RowAnswer),
+    /// An answer for each question. None where that would be large or late: ask it alone.
+    Rows(Vec<Option<RowAnswer>>),
     /// What is held of some partitions.
     Roots {
         /// Regions with root and clock hash.

@@ -17,6 +17,7 @@ mod key_ranges;
 pub mod message;
 mod news;
 mod parts;
+mod question;
 mod scripts;
 mod weight;
 
@@ -25,4 +26,5 @@ pub use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
 pub use export::{FeedPlan, FeedStep};
 pub use idempotency::IdempotencyId;
 pub use message::{Leased, Request, Response};
+pub use question::RowQuestion;
 pub use scripts::{FailoverLog, FailoverUpdate};

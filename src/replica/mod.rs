@@ -477,6 +477,21 @@ impl Replica {
         self.apply_and(delta, now, conditional, NewHint::new(owner, delta, now))
     }
 
+    /// Applies deltas of one region in order, under one lock. With each stands whether it is conditional.
+    pub fn apply_all<'d>(
+        &self,
+        region: Region,
+        deltas: impl Iterator<Item = (&'d Delta, bool)> + Clone,
+        now: u64,
+    ) -> SmallVec<[Result<Applied, Fault>; 1]> {
+        let mut state = self.access_for(region, deltas.clone().map(|(delta, _)| delta));
+        let apply = |(delta, conditional)| {
+            let state = state.as_mut().map_err(|fault| fault.clone())?;
+            self.receive(state, delta, now, conditional, None)
+        };
+        deltas.map(apply).collect()
+    }
+
     fn apply_and(
         &self,
         delta: &Delta,
@@ -484,17 +499,50 @@ impl Replica {
         conditional: bool,
         hint: Option<NewHint>,
     ) -> Result<Applied, Fault> {
+        let mut state = self.access_for(delta.region, std::iter::once(delta))?;
+        self.receive(&mut state, delta, now, conditional, hint)
+    }
+
+    /// The region's lock, or a reservation if one of these deltas is long.
+    fn access_for<'d>(
+        &self,
+        region: Region,
+        deltas: impl Iterator<Item = &'d Delta> + Clone,
+    ) -> Result<Access<'_>, Fault> {
         self.intake.check_takes(Intake::Removals)?;
-        self.stamps.observe(delta, now);
-        let is_long = delta.clear.is_none() && self.long_work.is_long(delta.rows.len());
-        let demand = Demand {
-            keys: &|| delta.keys(),
-            length: if is_long { Length::Long } else { Length::Any },
+        let is_long = deltas.clone().all(|delta| delta.clear.is_none())
+            && deltas
+                .clone()
+                .any(|delta| self.long_work.is_long(delta.rows.len()));
+        let keys = || {
+            let joined = deltas.clone().map(Delta::keys).reduce(|mut all, keys| {
+                all.join(&keys);
+                all
+            });
+            joined.unwrap_or_default()
         };
-        let mut state = self.access(delta.region, demand)?;
+        let length = if is_long { Length::Long } else { Length::Any };
+        self.access(
+            region,
+            Demand {
+                keys: &keys,
+                length,
+            },
+        )
+    }
+
+    fn receive(
+        &self,
+        state: &mut RegionState,
+        delta: &Delta,
+        now: u64,
+        conditional: bool,
+        hint: Option<NewHint>,
+    ) -> Result<Applied, Fault> {
+        self.stamps.observe(delta, now);
         self.identity
-            .refuse_unissued(&state, || delta_names_unissued(&state, delta))?;
-        self.apply_locked(&mut state, delta, conditional.then_some(now), hint)
+            .refuse_unissued(state, || delta_names_unissued(state, delta))?;
+        self.apply_locked(state, delta, conditional.then_some(now), hint)
     }
 
     /// Answers a peer that names the dots of its cell of a row.

@@ -127,6 +127,23 @@ fn clock(replica: &Replica) -> Clock {
     replica.snapshot(REGION).unwrap().0.clock
 }
 
+#[test]
+fn deltas_under_one_lock_apply_in_order_and_one_that_is_refused_stops_no_other() {
+    let ((_, writer), (_, replica)) = (new(1), new(2));
+    let [first, second, other] =
+        [("k", "1"), ("k", "2"), ("l", "3")].map(|(key, value)| set(&writer, key, value));
+    let mut broken = set(&writer, "m", "4");
+    broken.rows[0].0 = RowKey::head(Db(1), b"m");
+    let deltas = [&first, &broken, &second, &other].map(|delta| (delta, true));
+    let applied = replica.apply_all(REGION, deltas.into_iter(), 0);
+    let conflicts = applied
+        .iter()
+        .map(|it| it.as_ref().ok().map(|it| it.conflict));
+    assert!(conflicts.eq([Some(false), None, Some(false), Some(false)]));
+    let shown = ["k", "l", "m"].map(|key| text(&replica, key));
+    assert_eq!(shown, [Some("2".into()), Some("3".into()), None]);
+}
+
 // --- clears
 
 /// Dropping the second range tombstone with the first would make the rows that it hides visible again.

@@ -23,10 +23,11 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use super::peer_latency::PeerLatencies;
+use super::questions::Questions;
 use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::metrics;
-use crate::peer::{Acknowledgement, BatchWriter, Exception, Request, Response};
+use crate::peer::{Acknowledgement, BatchWriter, Exception, Request, Response, RowQuestion};
 use crate::storage::Committer;
 
 /// A batch leaves at this size. Its receiver then needs some milliseconds for it.
@@ -40,6 +41,7 @@ pub(super) struct ChangeStreams {
     committer: Committer,
     latencies: Arc<PeerLatencies>,
     timeout: Duration,
+    questions: Arc<Questions>,
     open: Mutex<BTreeMap<NodeId, (BatchWriter, Arc<BatchInFlight>)>>,
 }
 
@@ -94,6 +96,7 @@ impl ChangeStreams {
         timeout: Duration,
     ) -> Arc<ChangeStreams> {
         Arc::new(ChangeStreams {
+            questions: Questions::new(env.clone()),
             env,
             committer,
             latencies,
@@ -109,6 +112,9 @@ impl ChangeStreams {
         let (number, batch) = (writer.push(change), batch.clone());
         let is_full = writer.bytes() >= BATCH_BYTES;
         drop(open);
+        if number == 0 {
+            self.questions.close(peer);
+        }
         if is_full {
             self.close(peer, Some(&batch));
         }
@@ -117,6 +123,12 @@ impl ChangeStreams {
             self.env.spawn(Box::pin(carrying));
         }
         Receipt { batch, number }
+    }
+
+    /// Asks a peer about a row, behind its changes so far: it would otherwise report them as missing.
+    pub fn ask(&self, peer: NodeId, question: RowQuestion) -> Call {
+        self.close(peer, None);
+        self.questions.ask(peer, question)
     }
 
     /// Sends a peer's open batch, unless `only` names another one.
@@ -240,6 +252,7 @@ impl Env for ChangeStreams {
     }
 
     fn call(&self, to: NodeId, request: &Request) -> Call {
+        self.questions.close(to);
         self.close(to, None);
         self.env.call(to, request)
     }

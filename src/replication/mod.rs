@@ -28,6 +28,7 @@ pub mod migrate;
 pub mod multi_key;
 pub mod peer_latency;
 pub mod pubsub;
+mod questions;
 pub mod quorum;
 mod read;
 mod reap;

@@ -37,7 +37,7 @@ use crate::cluster::view::ReplicaSlot;
 use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey, View};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, RowQuestion};
 use crate::replica::Demand;
 
 /// Most rows of a collection that are compared for a read where this node holds everything acknowledged anyway: larger
@@ -554,23 +554,21 @@ impl Coordinator {
         rows: &'a [Bytes],
         named: &mut Dots,
     ) -> BoxFuture<'a, Heard> {
+        let takes_batches = fan_out::takes_a_stream(&self.view.load(), peer);
         let calls: Vec<_> = rows
             .iter()
             .map(|row| {
                 let cell = self.replica.cell(region, row).unwrap_or_default();
                 let dots = cell.dots().collect();
                 named.extend(cell.dots());
-                (
-                    self.env.call(
-                        peer,
-                        &Request::Row {
-                            region,
-                            row: row.clone(),
-                            dots,
-                        },
-                    ),
-                    digest_and_size(&cell).0,
-                )
+                let row = row.clone();
+                let question = RowQuestion { region, row, dots };
+                let call = if takes_batches {
+                    self.streams.ask(peer, question)
+                } else {
+                    self.env.call(peer, &question.alone())
+                };
+                (call, digest_and_size(&cell).0)
             })
             .collect();
         Box::pin(async move {

@@ -83,7 +83,7 @@ struct LinkState {
     /// The features that both nodes have.
     features: u64,
     out: Outbox,
-    /// Whether a batch of changes is among what waits.
+    /// Whether a batch of changes or questions is among what waits.
     has_batch: bool,
     last_id: u64,
     /// The last request that was taken out of the buffer to be written.
@@ -254,7 +254,7 @@ impl Link {
         state
             .out
             .push(id, is_urgent, |out| request.put(features, out));
-        state.has_batch |= matches!(request, Request::Changes(_));
+        state.has_batch |= matches!(request, Request::Changes(_) | Request::Rows(_));
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);
@@ -375,7 +375,7 @@ impl Link {
                     Some(better) = successor.next() => break better?,
                     () = self.has_requests() => {}
                 }
-                // Tasks that are ready add theirs first. A batch of changes has waited for them already.
+                // Tasks that are ready add theirs first. A batch has waited for them already.
                 if !self.state.lock().has_batch {
                     yield_now().await;
                 }

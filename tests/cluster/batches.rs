@@ -80,3 +80,29 @@ fn the_setting_turns_leases_off() {
     assert_eq!(*report.field("answered"), Value::Int(2));
     assert_eq!(node.figure("redynamo_leased_reads_total"), before);
 }
+
+#[test]
+fn without_leases_a_pipeline_reads_small_and_large_values_in_order() {
+    let cluster = Cluster::of(3, &["--read-leases", "no"]);
+    let pairs: Vec<(String, String)> = (0..600)
+        .map(|n| {
+            (
+                format!("k{n}"),
+                n.to_string().repeat(if n % 97 == 0 { 50_000 } else { 1 }),
+            )
+        })
+        .collect();
+    let mut wire = cluster.nodes[0].wire();
+    for (key, value) in &pairs {
+        assert_eq!(wire.call(&["SET", key, value]), Value::from("OK"));
+    }
+    let reads: Vec<_> = pairs
+        .iter()
+        .map(|(key, _)| request(&["GET", key]))
+        .collect();
+    for node in &cluster.nodes {
+        let values = pairs.iter().map(|(_, value)| Value::from(value.as_str()));
+        assert!(values.eq(node.wire().pipeline(&reads)));
+        assert_eq!(node.figure("redynamo_leased_reads_total"), 0);
+    }
+}

@@ -47,9 +47,13 @@ impl Response {
             }
             Response::Row(answer) => {
                 out.put_u8(6);
-                answer.change.put(out);
-                put_dots(out, &answer.unseen);
-                out.put_u128(answer.digest);
+                put_row_answer(out, answer);
+            }
+            Response::Rows(answers) => {
+                out.put_u8(30);
+                put_all(out, answers, |out, it| {
+                    put_option(out, it.as_ref(), put_row_answer)
+                });
             }
             Response::Roots { regions, votes } => {
                 out.put_u8(7);
@@ -205,16 +209,8 @@ impl Response {
                 digest: reader.u128()?,
             },
             5 => Response::Refused(reader.text()?),
-            6 => {
-                let change = RowChange::read(reader)?;
-                let unseen = read_dots(reader)?;
-                let digest = reader.u128()?;
-                Response::Row(RowAnswer {
-                    change,
-                    unseen,
-                    digest,
-                })
-            }
+            6 => Response::Row(read_row_answer(reader)?),
+            30 => Response::Rows(read_all(reader, |it| read_option(it, read_row_answer))?),
             7 => Response::Roots {
                 votes: reader.u8()? != 0,
                 regions: read_all(reader, |reader| {

@@ -256,7 +256,7 @@ impl Coordinator {
 }
 
 /// A node that catches up has gaps, and would delay one change after the other.
-fn takes_a_stream(view: &ClusterView, node: NodeId) -> bool {
+pub(in crate::replication) fn takes_a_stream(view: &ClusterView, node: NodeId) -> bool {
     let standing = view.nodes.get(&node);
     standing.is_some_and(|it| it.member.features & STREAMS != 0 && it.health == Health::WELL)
         && view.can(view.me, STREAMS)
