@@ -542,7 +542,11 @@ impl Shared {
                 goes_on = self.tables.is_moving(space);
             }
         }
-        if merged { self.tables.let_go() } else { Ok(()) }
+        if merged || self.tables.has_files_to_let_go() {
+            self.tables.let_go()
+        } else {
+            Ok(())
+        }
     }
 
     /// What was removed is gone from the disk only when the tables know of it. On an idle node the segment that says so would

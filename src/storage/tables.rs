@@ -12,7 +12,7 @@
 //!   [`Tables::merge`] takes the steps for which there is room. Only fjall's memtables would need one;
 //! - tables that were merged or dropped stay on disk as long as a list of tables that names them is remembered; a list is
 //!   forgotten when a later one is older than every snapshot, which is looked at when something is ingested: so
-//!   [`Tables::let_go`] ingests a row;
+//!   [`Tables::let_go`] ingests a row, and does so again when the readers that were in its way have ended;
 //! - unsorted rows, and keys over 65,535 bytes, panic inside it: rows come from a memtable, which sorts, and were checked;
 //! - it makes an empty database where files are missing: a directory that was finished must have them all;
 //! - what a failed compaction has written stays on disk until the database is opened again.
@@ -69,6 +69,8 @@ pub(super) struct Tables {
     /// Set when a move has failed: the disk may say already what `cuts` does not, so that nothing goes into tables before the
     /// store has been opened again.
     adrift: AtomicBool,
+    /// Set while tables that were merged or dropped are kept for a reader.
+    kept_for_readers: AtomicBool,
     /// Bytes of rows in tables that later ones have replaced or removed, by space: an estimate.
     stale: [AtomicU64; Space::ALL.len()],
     /// Sizes of a table: at most, and at least. Merging two levels looks at 50 tables of its size: much larger ones would never
@@ -469,6 +471,7 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         cuts: RwLock::default(),
         writing: Mutex::default(),
         adrift: AtomicBool::default(),
+        kept_for_readers: AtomicBool::default(),
         stale: Default::default(),
         table_bytes: (options.table_bytes, 0),
         steps: Steps::default(),

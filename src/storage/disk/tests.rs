@@ -291,6 +291,38 @@ fn tables_are_merged_until_there_are_few_even_when_nothing_is_written_any_more()
 }
 
 #[test]
+fn tables_that_were_merged_under_a_reader_are_deleted_when_it_ends() {
+    let tmp = tempfile::tempdir().unwrap();
+    let store = open(tmp.path()).unwrap();
+    let files = || -> usize {
+        let trees = fs::read_dir(tmp.path().join("rows/keyspaces")).unwrap();
+        let tables = |tree: fs::DirEntry| fs::read_dir(tree.path().join("tables")).ok();
+        trees
+            .flatten()
+            .filter_map(tables)
+            .map(Iterator::count)
+            .sum()
+    };
+    put(&store, Space::Data, "first", "v");
+    eventually(&store, "flushed", || {
+        put(&store, Space::Data, "k", "a value of some length");
+        store.usage().tables > 0
+    });
+    let reader = store.freeze(Space::Data).unwrap();
+    (0..2_000).for_each(|_| put(&store, Space::Data, "k", "a value of some length"));
+    flushed(&store);
+    eventually(&store, "merged", || store.shared.tables.are_merged());
+    thread::sleep(2 * MERGE_PAUSE);
+    let kept = files();
+    assert!(kept > 80, "{kept} files");
+    drop(reader);
+    eventually(&store, "deleted", || files() < kept / 2);
+    eventually(&store, "at rest", || {
+        !store.shared.tables.has_files_to_let_go()
+    });
+}
+
+#[test]
 fn who_waits_for_room_hears_of_the_failure_that_lets_it_never_come() {
     let tmp = tempfile::tempdir().unwrap();
     let store = DiskStore::open(

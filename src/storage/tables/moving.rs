@@ -298,6 +298,12 @@ impl Tables {
         guarded_step(|| self.forget_lists())
     }
 
+    /// Whether files were kept for readers that have ended since. On a full disk no later merge would come to delete them.
+    pub fn has_files_to_let_go(&self) -> bool {
+        self.kept_for_readers.load(Ordering::Relaxed)
+            && self.db.supervisor.snapshot_tracker.open_snapshots() == 0
+    }
+
     pub(super) fn forget_lists(&self) -> Result<(), Error> {
         let cuts = self.cuts.read().clone();
         self.write_cuts(&cuts)?;
@@ -307,6 +313,12 @@ impl Tables {
                 .get_version_history_lock()
                 .maintenance(tree.path(), unseen)?;
         }
+        // The tree of the cuts has just got a new list, so it always has an older one.
+        let spaces = Space::ALL.into_iter().filter(|it| *it != Space::Node);
+        let is_kept = spaces
+            .flat_map(|space| self.trees_of(space))
+            .any(|tree| tree.tree.version_free_list_len() > 0);
+        self.kept_for_readers.store(is_kept, Ordering::Relaxed);
         Ok(())
     }
 
