@@ -27,7 +27,7 @@ const LIKELY: &[(Plant, u64)] = &[
     (Plant::OneNForAll, 1163),
     (Plant::RemovedHeard, 191),
     (Plant::BatchUnapplied, 81),
-    (Plant::PauseUnnoticed, 337),
+    (Plant::PauseUnnoticed, 590),
     (Plant::LeaseKeptOverLayouts, 378),
     (Plant::TwoCoordinators, 901),
     (Plant::SilenceIsConsent, 125),
