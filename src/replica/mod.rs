@@ -531,6 +531,7 @@ impl Replica {
         )
     }
 
+    /// Applies a delta to the state that [`Replica::access_for`] gave.
     fn receive(
         &self,
         state: &mut RegionState,

@@ -2,7 +2,7 @@
 //! command on its key is there already: then the two are replicated in one batch, instead of one round trip each.
 //!
 //! Commands are not sorted by region here, as replicas sort their changes: other clients would see a later write before an
-//! earlier one. Each takes its region's lock itself, and all locks together are 2 % of a pipelined `SET`.
+//! earlier one. Each takes its region's lock itself, which is at most 2 % of a pipelined `SET`.
 
 use smallvec::SmallVec;
 
