@@ -61,6 +61,10 @@ pub struct Node {
     pub variables: Vec<(String, String)>,
     /// How many files it may open; none for as many as this test may.
     pub most_files: Option<u32>,
+    /// Another build of the program, which it runs.
+    pub build: Option<PathBuf>,
+    /// How long a start may take.
+    pub starts_within: Duration,
     log: PathBuf,
     child: Option<Child>,
 }
@@ -79,6 +83,8 @@ impl Node {
             words: words.iter().map(|word| (*word).to_owned()).collect(),
             variables: Vec::new(),
             most_files: None,
+            build: None,
+            starts_within: TIMEOUT,
             log: parent.join(format!("{name}.log")),
             child: None,
         }
@@ -92,7 +98,10 @@ impl Node {
             .append(true)
             .open(&self.log)
             .unwrap();
-        let mut command = self.most_files.map_or_else(program, program_with_files);
+        let mut command = match &self.build {
+            Some(build) => without_settings(Command::new(build)),
+            None => self.most_files.map_or_else(program, program_with_files),
+        };
         command.args(&self.config_file);
         command.args(["--bind", "127.0.0.1", "--node-name", &self.name]);
         command.args([
@@ -135,7 +144,7 @@ impl Node {
                 panic!("{} ended with {status}:\n{}", self.name, self.log());
             }
             assert!(
-                began.elapsed() < TIMEOUT,
+                began.elapsed() < self.starts_within,
                 "{} does not answer:\n{}",
                 self.name,
                 self.log()

@@ -1,8 +1,11 @@
 //! Rolling upgrades: a node works with one of the program before it, and with one of the next. The other one is played
 //! here, on the wire: it says what such a program says, and what it is sent must be what such a program can read.
+//!
+//! `REDYNAMO_FORMER=path` names a build of an earlier release, from which a cluster is then upgraded under load.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Instant;
@@ -15,7 +18,8 @@ use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{Request, Response};
 
-use super::process::{Node, TIMEOUT, free_ports};
+use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports, holdings};
+use super::wire::{Value, Wire, request};
 
 /// Another program, as its neighbours see it.
 struct Program {
@@ -238,4 +242,83 @@ fn a_node_of_the_next_program_is_admitted_whatever_more_it_says() {
         panic!("a delta")
     };
     assert!(delta.first.is_some(), "the key was written twice");
+}
+
+/// Writes rounds of a string, a member and an increment until `is_over`; answers for each round which were acknowledged.
+fn write_rounds(port: u16, (rounds, is_over): (&AtomicUsize, &AtomicBool)) -> Vec<[bool; 3]> {
+    let mut acknowledged = Vec::new();
+    while !is_over.load(Ordering::Relaxed) {
+        let Ok(mut wire) = Wire::open(port) else {
+            thread::sleep(TIMEOUT / 1_000);
+            continue;
+        };
+        let n = acknowledged.len();
+        let requests = [
+            request(&["SET", &format!("{port}:{n}"), "v"]),
+            request(&["SADD", &format!("{port}:set:{}", n % 16), &n.to_string()]),
+            request(&["INCR", &format!("{port}:count")]),
+        ];
+        let is_sent = wire.send(&requests.concat()).is_ok();
+        let round = [(); 3].map(|()| is_sent && wire.read().is_ok_and(|it| !it.is_error()));
+        rounds.fetch_add(usize::from(round == [true; 3]), Ordering::Relaxed);
+        acknowledged.push(round);
+        thread::sleep(TIMEOUT / 30_000);
+    }
+    acknowledged
+}
+
+#[test]
+fn a_cluster_of_a_former_release_is_upgraded_node_by_node_and_loses_nothing() {
+    let Some(former) = std::env::var_os("REDYNAMO_FORMER") else {
+        return println!("left out: REDYNAMO_FORMER names no build");
+    };
+    let mut cluster = Cluster::placed(3, &[], |node| node.build = Some(former.clone().into()));
+    let (ports, rounds, is_over) = (cluster.ports(), AtomicUsize::new(0), AtomicBool::new(false));
+    let go_on = || {
+        let enough = rounds.load(Ordering::Relaxed) + 1_500;
+        eventually("writes go on", || rounds.load(Ordering::Relaxed) > enough);
+    };
+    let written: Vec<_> = thread::scope(|scope| {
+        let shared = (&rounds, &is_over);
+        let write = |&port: &u16| scope.spawn(move || write_rounds(port, shared));
+        let writers: Vec<_> = ports.iter().map(write).collect();
+        let upgrading = scope.spawn(|| {
+            for at in 0..3 {
+                go_on();
+                cluster.nodes[at].terminate();
+                cluster.nodes[at].build = None;
+                cluster.nodes[at].serve();
+                cluster.wait_until_whole();
+            }
+            go_on();
+        });
+        let upgraded = upgrading.join();
+        is_over.store(true, Ordering::Relaxed);
+        upgraded.unwrap();
+        writers.into_iter().map(|it| it.join().unwrap()).collect()
+    });
+    let mut wire = cluster.nodes[0].wire();
+    for (port, written) in ports.iter().zip(written) {
+        for (n, [string, member, _]) in written.iter().enumerate() {
+            let key = format!("{port}:{n}");
+            assert!(!string || wire.call(&["GET", &key]) == "v".into(), "{key}");
+            let asked = format!("SISMEMBER {port}:set:{} {n}", n % 16);
+            assert!(!member || wire.say(&asked) == Value::Int(1), "{asked}");
+            eventually("all owners hold it", || {
+                let held = holdings(&wire.call(&["DYNAMO.WHERE", &key]));
+                held.iter().all(|dots| dots.is_some() && *dots == held[0])
+            });
+        }
+        let increments = written.iter().filter(|[.., counted]| *counted).count();
+        let count: usize = wire
+            .say(&format!("GET {port}:count"))
+            .text()
+            .parse()
+            .unwrap();
+        println!(
+            "{port}: {increments} of {} rounds, counted {count}",
+            written.len()
+        );
+        assert!((increments..=written.len()).contains(&count));
+    }
 }
