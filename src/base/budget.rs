@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
+use super::headroom::HEADROOM;
+
 /// What a client is told when something does not fit: Redis' words.
 pub const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 
@@ -64,10 +66,10 @@ impl Budget {
         self.used() > self.limit.load(Ordering::Relaxed) / 2
     }
 
-    /// Takes bytes, if there is room for them.
+    /// Takes bytes, if there is room for them here and in the process.
     pub fn take(self: &Arc<Self>, bytes: usize) -> Option<Share> {
         let mut share = self.force(0);
-        share.grow(bytes).then_some(share)
+        (HEADROOM.fits(bytes) && share.grow(bytes)).then_some(share)
     }
 
     /// Takes bytes beyond the limit too, for what cannot be refused any more.

@@ -6,6 +6,7 @@ pub mod codec;
 pub mod crc64;
 pub mod extended;
 pub mod glob;
+pub mod headroom;
 pub mod id;
 pub mod kind;
 pub mod lanes;

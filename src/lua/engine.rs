@@ -14,14 +14,17 @@ use super::json::Json;
 use super::random::Random;
 use super::values::{arguments, from_reply, most_taken, number, strings, to_reply};
 use super::{
-    Called, Overseer, Program, REDIS_VERSION, Raised, ScriptHost, ScriptInput, bits, msgpack,
-    structs,
+    Called, OUTGROWN, Overseer, Program, REDIS_VERSION, Raised, ScriptHost, ScriptInput, bits,
+    msgpack, structs,
 };
+use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::sha1::sha1_hex;
 use crate::resp::{Protocol, Reply};
 
 /// Bytes that an interpreter may take: more is "not enough memory" to its script.
 const MEMORY: usize = if cfg!(test) { 32 } else { 512 } * 1024 * 1024;
+/// Bytes that an interpreter may always take more at once, so that small scripts run when no memory is free.
+const LEAST_MORE: usize = 4 * 1024 * 1024;
 /// Bytes of scripts whose compiled form an interpreter keeps.
 const COMPILED: u64 = 8 * 1024 * 1024;
 /// After how many instructions a script's overseer is asked: a fraction of a millisecond.
@@ -117,11 +120,22 @@ struct Watch {
     overseer: RefCell<Option<Arc<dyn Overseer>>>,
     /// Why it is to end: nothing it does about that helps.
     ended: Cell<Option<&'static str>>,
+    /// The interpreter's memory, and that of the script's draft.
+    growth: RefCell<Option<Growth>>,
 }
 
 impl Watch {
+    fn has_outgrown(&self) -> bool {
+        let mut growth = self.growth.borrow_mut();
+        let is_refused = growth.as_mut().is_some_and(|it| it.measure().is_err());
+        if is_refused {
+            self.ended.set(Some(OUTGROWN));
+        }
+        is_refused
+    }
+
     fn must_end(&self) -> bool {
-        if self.ended.get().is_none() {
+        if self.ended.get().is_none() && !self.has_outgrown() {
             self.ended.set(
                 self.overseer
                     .borrow()
@@ -208,6 +222,9 @@ impl Engine {
         if let Some(known) = self.compiled.get(&program.sha) {
             return Ok(known.made.clone());
         }
+        // The limit may still be that of the script before.
+        let limited = self.lua.set_memory_limit(most_memory(&self.lua));
+        limited.map_err(|error| format!("ERR {error}"))?;
         let code = program.text.get(program.code..).unwrap_or_default();
         let made = if is_library {
             Made::Library(self.loaded(code)?)
@@ -270,12 +287,15 @@ impl Engine {
         };
         self.json.reset();
         self.protocol.set(Protocol::Resp2);
+        *self.watch.growth.borrow_mut() = HEADROOM.is_limited().then(|| HEADROOM.growth());
         let answer = self
             .launch(&body, run, host)
             .unwrap_or_else(|error| failed(&error));
         *self.watch.overseer.borrow_mut() = None;
+        self.watch.growth.take();
         match self.watch.ended.get() {
             None => answer,
+            Some(OUTGROWN) => Reply::error(OUTGROWN),
             // By its host, in a call: nothing of ours was interrupted, so the next script may have this interpreter.
             Some(ENDED) => {
                 if look_every(&self.lua, &self.watch, PACE).is_ok() {
@@ -299,14 +319,18 @@ impl Engine {
         let (keys, args) = (strings(lua, run.keys)?, strings(lua, run.args)?);
         let (done, value): (bool, Value) = lua.scope(|scope| {
             let call = scope.create_function_mut(|lua, args: MultiValue| {
-                let answer = self.call(lua, host, args)?;
+                let answer = if watch.has_outgrown() {
+                    None
+                } else {
+                    self.call(lua, host, args)?
+                };
                 if answer.is_none() {
-                    watch.ended.set(Some(ENDED));
+                    watch.ended.set(watch.ended.get().or(Some(ENDED)));
                     arm(lua, watch)?;
                 }
                 answer.ok_or_else(|| mlua::Error::runtime(ENDED))
             })?;
-            lua.set_memory_limit(MEMORY)?;
+            lua.set_memory_limit(most_memory(lua))?;
             let may_give_many = run
                 .program
                 .text
@@ -379,10 +403,11 @@ impl Engine {
             }
             Called::Answered(reply) => {
                 // As above, where there is room for it whatever it becomes.
-                let fits = most_taken(&reply) < MEMORY.saturating_sub(lua.used_memory());
-                lua.set_memory_limit(if fits { 0 } else { MEMORY })?;
+                let most = most_memory(lua);
+                let fits = most_taken(&reply) < most.saturating_sub(lua.used_memory());
+                lua.set_memory_limit(if fits { 0 } else { most })?;
                 let value = from_reply(lua, &reply, self.protocol.get());
-                lua.set_memory_limit(MEMORY)?;
+                lua.set_memory_limit(most_memory(lua))?;
                 value.map(Some)
             }
             Called::Ended => Ok(None),
@@ -391,13 +416,20 @@ impl Engine {
 
     /// Whether the next script may have this interpreter.
     fn is_clean(&self) -> bool {
-        !self.watch.has_ended() && self.lua.used_memory() < KEPT
+        !self.watch.has_ended() && self.lua.used_memory() < KEPT.min(HEADROOM.limit() / 64)
     }
+}
+
+/// The interpreter's limit until the hook is next called: a single instruction may take any amount.
+fn most_memory(lua: &Lua) -> usize {
+    let more = (HEADROOM.free() / 2).max(LEAST_MORE);
+    MEMORY.min(lua.used_memory().saturating_add(more))
 }
 
 /// The hook: lets a script go on, or ends it.
 fn look(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
     if !watch.must_end() {
+        lua.set_memory_limit(most_memory(lua))?;
         return Ok(VmState::Continue);
     }
     arm(lua, watch)?;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::number::put_number;
-use super::{Failure, MAX_TEXT, library};
+use super::{Failure, is_too_long, library};
 use crate::base::num::parse_f64;
 
 /// What scripts may set. It lasts until the script ends.
@@ -265,7 +265,7 @@ impl Writer {
             other => return Err(cannot(other, "type not supported")),
         }
         // A table that holds itself several times grows without end long before it is too deep.
-        if self.out.len() > MAX_TEXT {
+        if is_too_long(self.out.len()) {
             Err("Cannot serialise, the text is too long".into())
         } else {
             Ok(())

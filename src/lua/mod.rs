@@ -24,6 +24,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 pub use self::engine::{check, load, run};
 pub use self::program::{Permissions, Program};
+use crate::base::headroom::HEADROOM;
 use crate::resp::{Arguments, Reply};
 
 /// The version that scripts are told.
@@ -31,6 +32,14 @@ pub const REDIS_VERSION: (&str, u32) = ("7.2.4", 0x0007_0204);
 
 /// Longest text that a library makes: as long as a string may be.
 const MAX_TEXT: usize = 512 * 1024 * 1024;
+
+/// The reply of a script that was ended for its memory.
+pub const OUTGROWN: &str = "OOM Script ended: it needs more memory than 'maxmemory' leaves.";
+
+/// Whether a library must give up a text of this length, which becomes a string of the script's as well.
+fn is_too_long(bytes: usize) -> bool {
+    bytes > MAX_TEXT || HEADROOM.check(bytes).is_err()
+}
 
 /// Runs the commands that a script calls.
 pub trait ScriptHost {

@@ -2,7 +2,7 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::{Failure, MAX_TEXT, library};
+use super::{Failure, is_too_long, library};
 
 /// Deeper tables are packed as nothing: so tables that hold themselves come to an end.
 const MAX_NESTING: usize = 16;
@@ -146,7 +146,7 @@ fn pack(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
         Value::Table(table) if depth < MAX_NESTING => pack_table(table, depth, out)?,
         _ => out.push(0xc0),
     }
-    if out.len() > MAX_TEXT {
+    if is_too_long(out.len()) {
         Err("too much to pack".into())
     } else {
         Ok(())

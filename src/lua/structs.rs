@@ -2,7 +2,7 @@
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::{Failure, MAX_TEXT, library};
+use super::{Failure, is_too_long, library};
 
 /// Largest integer, in bytes; those beyond eight are zeros.
 const MAX_INTEGER: usize = 32;
@@ -191,7 +191,7 @@ fn pack(lua: &Lua, args: MultiValue) -> Result<Vec<Value>, Failure> {
     let mut out = Vec::new();
     let mut at = 1;
     while let Some((field, size, skipped)) = format.next("pack", out.len())? {
-        if out.len().saturating_add(size) > MAX_TEXT {
+        if is_too_long(out.len().saturating_add(size)) {
             return Err("too much to pack".into());
         }
         out.resize(out.len() + skipped, 0);

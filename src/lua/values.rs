@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
 
+use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::base::num::{format_f64, parse_f64};
 use crate::resp::reply::MAX_DEPTH;
 use crate::resp::{Arguments, Protocol, Reply};
@@ -204,6 +205,10 @@ fn to_reply_at(
 ) -> mlua::Result<Reply> {
     *count += 1;
     Ok(match value {
+        // A table may name one long string many times.
+        Value::String(text) if HEADROOM.check(2 * text.as_bytes().len()).is_err() => {
+            NoHeadroom.into()
+        }
         Value::String(text) => Reply::Bulk(Bytes::copy_from_slice(&text.as_bytes())),
         Value::Integer(whole) => Reply::Int(*whole),
         Value::Number(number) => Reply::Int(truncated(*number)),

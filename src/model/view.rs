@@ -13,6 +13,7 @@ use super::row::RowKey;
 use super::text::{ReadText, TextSizes};
 use super::visible::Visible;
 use crate::base::budget::{Budget, NO_MEMORY};
+use crate::base::headroom::NoHeadroom;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, Sealer};
@@ -44,7 +45,7 @@ pub enum Fault {
     /// The command has to start over, and will: nobody is told this.
     #[error("it has to start over")]
     Stopped,
-    /// A large value does not fit beside what is in flight.
+    /// A large value does not fit beside what is in flight, or a command has grown beyond what is free.
     #[error("{NO_MEMORY}")]
     NoMemory,
     /// A delta patches a version of this row that is not here: nothing of it was applied.
@@ -53,6 +54,12 @@ pub enum Fault {
     /// A script has kept others from the rows for too long; what their clients are told.
     #[error("{0}")]
     Busy(String),
+}
+
+impl From<NoHeadroom> for Fault {
+    fn from(_: NoHeadroom) -> Fault {
+        Fault::NoMemory
+    }
 }
 
 /// The reason for refusing dots after a peer or client named one that this node has not issued.

@@ -9,6 +9,7 @@ use tokio::task::yield_now;
 use super::Node;
 use super::answer::{Answer, now, stranger};
 use super::deltas::MOST_IN_LINE;
+use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region};
 use crate::causality::text::Loan;
 use crate::commands::CommandError;
@@ -61,7 +62,7 @@ impl Node {
         let turn = keys.map(|keys| lines.enter_region(region, &keys));
         let (this, is_delta) = (self.clone(), turn.is_some());
         let came_ms = self.env.uptime_ms();
-        async move {
+        let answer = async move {
             let transfers = &this.coordinator.transfers;
             let (encoded, asked_ms) = match transfers.fetch_message(from, loan, !is_delta).await {
                 Ok(fetched) => fetched,
@@ -95,6 +96,15 @@ impl Node {
                 }
                 _ => Response::Refused("what was lent makes no sense".into()),
             }
+        };
+        if !is_delta || !HEADROOM.is_limited() {
+            return answer.boxed();
+        }
+        let coordinator = self.coordinator.clone();
+        async move {
+            let _waiting = coordinator.progress.begin(region);
+            let turnstile = &coordinator.transfers.turnstile;
+            turnstile.pass_bytes(loan.len, answer).await
         }
         .boxed()
     }

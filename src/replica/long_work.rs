@@ -4,6 +4,8 @@
 //! Past a few milliseconds' worth, work that can start over is stopped, and goes on with a [reservation](super::reservation)
 //! of its keys. Other work keeps the lock, and so holds all keys of the region. Either is noted here. Its thread then hands
 //! its other tasks to the runtime, and requests for these keys wait without a thread.
+//!
+//! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](crate::base::headroom).
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -15,11 +17,16 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::base::headroom::{Growth, HEADROOM, NoHeadroom};
 use crate::base::id::{Partition, Region};
 use crate::model::{Fault, KeySet};
 
 /// Bytes that take as long as a row.
 pub const ROW_BYTES: usize = 1_024;
+/// Work on fewer rows is never refused for memory.
+const MEASURED_ROWS: usize = 32;
+/// What a changed row takes on its way from the draft to the store and the peers, beside its payload.
+const COMMITTED_ROW_BYTES: usize = 768;
 /// How soon a waiter looks again whether it has another reason to go on.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -46,6 +53,9 @@ pub(super) struct Effort {
     stops: bool,
     stopped: Cell<Option<Stop>>,
     long: RefCell<Option<Held>>,
+    /// Whether the work is stopped when it grows too much.
+    may_refuse: bool,
+    growth: Option<RefCell<Growth>>,
 }
 
 /// Why work has to start over.
@@ -55,6 +65,8 @@ pub(super) enum Stop {
     Long,
     /// It needs a key that it had not named, and does not hold.
     Strayed,
+    /// It needs more memory than is free: it fails, and is not started over.
+    NoMemory,
 }
 
 /// Keys that are noted as held until this is dropped.
@@ -161,17 +173,43 @@ impl Effort {
     /// It is about to be released.
     #[inline]
     pub fn end(&mut self) {
-        self.stops = false;
+        self.begin_commit();
         self.stopped.set(None);
+        self.growth = None;
         if self.long.get_mut().is_some() {
             *self.long.get_mut() = None;
         }
     }
 
-    /// Says whether the work can start over from here on: it has changed nothing.
+    /// Says what may stop the work, which has changed nothing yet: its length, and its memory.
     #[inline]
-    pub fn stop_when_long(&mut self, stops: bool) {
-        self.stops = stops;
+    pub fn allow_stops(&mut self, when_long: bool, may_refuse: bool) {
+        self.stops = when_long;
+        if may_refuse && HEADROOM.is_limited() {
+            (self.may_refuse, self.growth) = (true, Some(HEADROOM.growth().into()));
+        }
+    }
+
+    /// Claims the memory for the commit of so many rows. Fails if the work is to stop.
+    #[inline]
+    pub fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
+        self.grow(|growth| growth.claim(rows.saturating_mul(COMMITTED_ROW_BYTES)))
+    }
+
+    /// From here on the work changes rows, and nothing stops it.
+    #[inline]
+    pub fn begin_commit(&mut self) {
+        (self.stops, self.may_refuse) = (false, false);
+    }
+
+    #[inline]
+    fn grow(&self, by: impl FnOnce(&mut Growth) -> Result<(), NoHeadroom>) -> Result<(), Fault> {
+        match &self.growth {
+            Some(growth) if self.may_refuse && self.rows.get() >= MEASURED_ROWS => {
+                by(&mut growth.borrow_mut()).map_err(|_| self.stop(Stop::NoMemory))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Why the work has to start over, if it has to. A command may have ignored the error that told it.
@@ -191,6 +229,7 @@ impl Effort {
     #[inline]
     pub fn spend(&self, rows: usize, all: &Arc<LongWork>) -> Result<(), Fault> {
         self.rows.set(self.rows.get().saturating_add(rows));
+        self.grow(Growth::measure)?;
         if all.is_long(self.rows.get()) {
             return self.be_long(all);
         }

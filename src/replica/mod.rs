@@ -410,6 +410,7 @@ impl Replica {
                     return Ok((answer, None));
                 }
                 state.effort.spend(changed.len(), &self.long_work)?;
+                state.effort.prepare_commit(changed.len())?;
                 if state.effort.stopped().is_some() {
                     return Err(Fault::Stopped.into());
                 }
@@ -443,7 +444,7 @@ impl Replica {
         (changed, counter, conditional): (SmallVec<[Changed; 1]>, u64, bool),
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<Commit<S>, Fault> {
-        state.effort.stop_when_long(false);
+        state.effort.begin_commit();
         let last = state.dot(counter);
         if counter > state.counter {
             self.identity.cover(last.actor, counter)?;
@@ -527,6 +528,7 @@ impl Replica {
             Demand {
                 keys: &keys,
                 length,
+                may_refuse: false,
             },
         )
     }

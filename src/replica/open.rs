@@ -30,6 +30,9 @@ use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, re
 /// Records that a checkpoint has committed at once: clocks may be large.
 const RECORDS_AT_ONCE: usize = 16;
 
+/// After so many rows the scan looks whether the expiry indexes have grown too large.
+const ROWS_UNTIL_SPILL: u64 = 1 << 16;
+
 /// What a replica is opened with.
 #[derive(Clone)]
 pub struct Options {
@@ -202,14 +205,17 @@ impl Replica {
 
     fn scan_rows(&self) -> Result<(), ReplicaOpenError> {
         let mut fault = None;
-        let mut latest = Stamp::default();
+        let (mut latest, mut rows) = (Stamp::default(), 0u64);
         self.store.visit(
             Space::Data,
             &[],
             &[],
             &mut |row, raw| match self.scan_row(row, raw) {
                 Ok(stamp) => {
-                    latest = latest.max(stamp);
+                    (latest, rows) = (latest.max(stamp), rows + 1);
+                    if rows.is_multiple_of(ROWS_UNTIL_SPILL) {
+                        self.spill_deadlines(self.cache_capacity());
+                    }
                     ControlFlow::Continue(())
                 }
                 Err(error) => {

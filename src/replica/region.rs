@@ -78,6 +78,8 @@ pub struct RegionState {
     pub last: Ticket,
     /// Head rows of keys that still have a range tombstone, or stored rows that one hides.
     pub ended: BTreeSet<Bytes>,
+    /// Whether some of those were [shed](super::Replica::shed), and are only in the store.
+    pub has_unlisted: bool,
     /// The pulls of this region that are under way.
     pub syncs_in_flight: SyncsInFlight,
     /// Whether a row may have a paged text. Only then must a write look for pages to free.
@@ -311,6 +313,7 @@ impl RegionState {
             ranks: self.ranks.get_mut().split_off(keys).into(),
             last: self.last,
             ended,
+            has_unlisted: false,
             syncs_in_flight: self.syncs_in_flight.split_off(),
             has_pages: self.has_pages,
             effort: Effort::default(),

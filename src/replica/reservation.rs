@@ -31,6 +31,8 @@ pub struct Demand<'a> {
     pub keys: &'a dyn Fn() -> KeySet,
     /// What becomes of it if it is long.
     pub length: Length,
+    /// Whether it may be refused for the memory that it takes, as a client's command may.
+    pub may_refuse: bool,
 }
 
 /// What is known of the length of some work.
@@ -49,6 +51,7 @@ impl Demand<'static> {
     pub const WHOLE: Self = Demand {
         keys: &KeySet::all,
         length: Length::Any,
+        may_refuse: false,
     };
 }
 
@@ -87,6 +90,7 @@ impl Replica {
                 None => return done,
                 Some(Stop::Long) => demand.length = Length::Long,
                 Some(Stop::Strayed) => demand.keys = &KeySet::all,
+                Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
             }
         }
     }
@@ -94,14 +98,14 @@ impl Replica {
     /// The region's lock, or a reservation, once these keys are free.
     #[inline]
     pub(super) fn access(&self, region: Region, demand: Demand) -> Result<Access<'_>, Fault> {
-        if demand.length == Length::Long {
-            return self.reserve(region, (demand.keys)()).map(Access::Reserved);
-        }
-        let mut state = self.regions.lock_for(region, demand.keys)?;
-        state
-            .effort
-            .stop_when_long(demand.length == Length::Unknown);
-        Ok(Access::Locked(state))
+        let mut access = if demand.length == Length::Long {
+            Access::Reserved(self.reserve(region, (demand.keys)())?)
+        } else {
+            Access::Locked(self.regions.lock_for(region, demand.keys)?)
+        };
+        let when_long = demand.length == Length::Unknown;
+        access.effort.allow_stops(when_long, demand.may_refuse);
+        Ok(access)
     }
 
     #[cold]

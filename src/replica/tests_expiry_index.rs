@@ -15,6 +15,10 @@ enum Step {
     /// The other replica hears everything that was done here and that it has not heard.
     Tell,
     Restart,
+    /// All but so many deadlines are spilled.
+    Spill(u64),
+    /// A turn of the reaper looks for one key, and reaps nothing.
+    Look,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -27,6 +31,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Clear),
         3 => Just(Step::Tell),
         1 => Just(Step::Restart),
+        2 => (0..3u64).prop_map(Step::Spill),
+        2 => Just(Step::Look),
     ]
 }
 
@@ -57,6 +63,8 @@ impl Side {
                 .drain(..)
                 .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
+            Step::Spill(kept) => self.replica.spill_deadlines(kept * 8 * 32),
+            Step::Look => drop(self.replica.expired(REGION, now, 1).unwrap()),
             _ => self.change(step, key, now),
         }
         self.replica.committer.commit_pending();
@@ -79,6 +87,22 @@ impl Side {
             .update(REGION, now, change, Some(|delta, _| delta))
             .unwrap();
         self.untold.extend(commit.and_then(|commit| commit.told));
+    }
+
+    /// Takes the reaper's turns until the index says that nothing is due; answers the keys that they found.
+    fn reap_all(&mut self, now: u64) -> BTreeSet<Bytes> {
+        let mut reaped = BTreeSet::new();
+        for _ in 0..2_000 {
+            if !(1..now).contains(&self.replica.tally(REGION).next_deadline) {
+                return reaped;
+            }
+            for expired in self.replica.expired(REGION, now, 2).unwrap() {
+                self.change(Step::Reap, str::from_utf8(&expired.key).unwrap(), now);
+                reaped.insert(expired.key);
+            }
+            self.replica.committer.commit_pending();
+        }
+        panic!("something stays due after {reaped:?}");
     }
 
     /// The obvious way.
@@ -113,22 +137,51 @@ proptest! {
         moments in proptest::collection::vec(0..50u64, 3),
     ) {
         let mut sides = [Side::new(1), Side::new(2)];
+        let has_spilled = steps.iter().any(|(_, step, ..)| matches!(step, Step::Spill(_)));
         for (second, step, key, now) in steps {
             let [here, there] = &mut sides;
             let (here, there) = if second { (there, here) } else { (here, there) };
             here.step(step, &format!("k{key}"), now, there);
         }
-        for side in &sides {
+        for side in &mut sides {
+            let first = side.replica.tally(REGION).next_deadline;
+            let until = if first == 0 { u64::MAX } else { first };
+            prop_assert!(side.scan(until).is_empty());
+            prop_assert!(first == 0 || has_spilled || !side.scan(first + 1).is_empty());
             for now in &moments {
                 let found = side.replica.expired(REGION, *now, usize::MAX).unwrap();
-                prop_assert_eq!(found.iter().map(|expired| expired.key.clone()).collect::<BTreeSet<_>>(), side.scan(*now));
-                prop_assert_eq!(found.len(), side.scan(*now).len(), "each once");
+                let mut keys: BTreeSet<_> = found.iter().map(|expired| expired.key.clone()).collect();
+                prop_assert_eq!(found.len(), keys.len(), "each once");
+                if has_spilled {
+                    keys = side.reap_all(*now);
+                    prop_assert_eq!(side.scan(*now), BTreeSet::new(), "after {:?}", keys);
+                } else {
+                    prop_assert_eq!(keys, side.scan(*now));
+                }
             }
-            let first = side.replica.tally(REGION).next_deadline;
-            prop_assert!(first == 0 || side.scan(first).is_empty());
-            prop_assert!(first == 0 || !side.scan(first + 1).is_empty());
         }
     }
+}
+
+#[test]
+fn spilled_deadlines_take_no_entries_and_their_keys_are_reaped_in_time() {
+    let mut side = Side::new(1);
+    // A third of them share a slot, and so a few leaves.
+    let name = |key: u64| format!("{}{key}", if key.is_multiple_of(3) { "{tag}" } else { "k" });
+    for key in 0..600 {
+        side.change(Step::Set(Some(10 + key)), &name(key), 0);
+    }
+    side.replica.spill_deadlines(50 * 8 * 32);
+    let entries = |side: &Side| side.replica.regions.lock(REGION).expiry_index.entries();
+    assert_eq!((entries(&side), side.replica.ends(REGION).keys), (50, 600));
+    assert_eq!(
+        side.reap_all(310),
+        (0..300).map(|key| name(key).into()).collect()
+    );
+    assert_eq!(side.replica.tally(REGION).next_deadline, 310);
+    assert_eq!((side.reap_all(1_000).len(), entries(&side)), (300, 0));
+    let left = (side.replica.tally(REGION), side.replica.ends(REGION));
+    assert_eq!(left, Default::default());
 }
 
 #[test]
@@ -174,4 +227,35 @@ fn two_keys_of_one_place_that_end_together_are_both_remembered() {
         (ends.first(), ends.due(6, 9).len(), ends.due(10, 9).len()),
         (Some(9), 0, 1)
     );
+}
+
+#[test]
+fn range_tombstones_that_were_shed_are_listed_again_until_all_are_gone() {
+    let (_, replica) = new(1);
+    for key in (0..7).map(|key| [key]) {
+        let add = |draft: &mut Draft| {
+            draft.begin(&key, Kind::Set)?;
+            let ttl = Ttl::Set(Deadline::Never);
+            let put = |name| draft.put_element(&key, Kind::Set, &[name], Bytes::new(), ttl);
+            (0..9).map(put).try_for_each(|put| put.map(drop))
+        };
+        run(&replica, add).unwrap();
+        run(&replica, |draft| draft.remove(&key)).unwrap();
+    }
+    let all = replica.ended(REGION);
+    replica.shed();
+    assert_eq!((all.len(), replica.ended(REGION).len()), (7, 1));
+    let mut listed = BTreeSet::new();
+    for _ in 0..7 {
+        collections::sweep(&replica);
+        for head in replica.ended(REGION) {
+            let clears = replica.cleared(REGION, &head).unwrap();
+            let dots: Vec<_> = clears.iter().map(|(dot, _)| *dot).collect();
+            run(&replica, |draft| draft.forget_clears(&head, &dots)).unwrap();
+            listed.insert(head);
+        }
+        assert_eq!(replica.ended(REGION), Vec::<Bytes>::new());
+        replica.relist().unwrap();
+    }
+    assert_eq!(listed, all.into_iter().collect());
 }

@@ -39,6 +39,7 @@ pub mod scripts;
 mod shared;
 pub mod trace;
 pub mod transfer;
+pub mod turnstile;
 pub mod under_way;
 mod vetted;
 pub mod wait;
@@ -62,6 +63,7 @@ use self::repair::sync::Syncs;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
 use self::write::idempotency::IdempotentWrites;
+use crate::base::headroom::NoHeadroom;
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
@@ -260,8 +262,10 @@ impl Coordinator {
         }
     }
 
-    /// Lowers the bytes of the commands under way, and of the deltas that are replicated behind their replies.
-    pub fn limit_queues(&self, under_way: usize, behind: usize) {
+    /// Lowers the bytes of the commands under way, of the deltas that are replicated behind their replies, and of the
+    /// scripts that are kept.
+    pub fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
+        self.scripts.keep_at_most(scripts);
         self.load.set_most_bytes(under_way.min(MAX_BYTES_UNDER_WAY));
         self.behind.set_most_bytes(behind.min(MAX_BYTES_BEHIND));
     }
@@ -319,6 +323,12 @@ impl Finished {
         Finished::reply(Reply::error(format!(
             "{UNKNOWN} it may or may not have been done: {why}"
         )))
+    }
+}
+
+impl From<NoHeadroom> for Finished {
+    fn from(refused: NoHeadroom) -> Finished {
+        Finished::reply(refused.into())
     }
 }
 

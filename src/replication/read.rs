@@ -270,6 +270,7 @@ impl Coordinator {
         let demand = Demand {
             keys: &|| self.key_set(task),
             length: self.length_of(task),
+            may_refuse: true,
         };
         let answer = self
             .replica

@@ -274,6 +274,7 @@ impl Decoder {
         }
         while self.missing > 0 {
             if !self.argument(buffer)? {
+                self.counting.check_partial(self.held() + buffer.len())?;
                 return Ok(None);
             }
         }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use super::encode::{Protocol, encode, encode_head, encode_pair};
 use super::reply::Reply;
+use crate::base::headroom::{HEADROOM, NoHeadroom};
 
 /// The kind of aggregate that a reply's elements form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,13 +212,16 @@ impl Long {
         rest.left
     }
 
-    /// The whole reply at once, if its elements are here; an error if they cannot be read.
+    /// The whole reply at once, if its elements are here; an error if they cannot be read, or do not fit.
     pub fn whole(&self) -> Reply {
         let mut rest = self.rest.lock();
-        let mut items = Vec::new();
+        let (mut items, mut growth) = (Vec::new(), HEADROOM.growth());
         for item in rest.items.by_ref() {
             if item.is_error() {
                 return item;
+            }
+            if let Err(refused) = growth.keep(item.memory()) {
+                return refused.into();
             }
             items.push(item);
         }
@@ -226,13 +230,16 @@ impl Long {
 
     /// The whole reply at once, fetching the elements that are elsewhere.
     pub async fn gathered(&self) -> Reply {
-        let mut items = Vec::new();
+        let (mut items, mut growth) = (Vec::new(), HEADROOM.growth());
         loop {
+            let mut kept = Ok(());
             let read = self.read(|item, _| {
+                kept = growth.keep(item.memory());
                 items.push(item);
-                true
+                kept.is_ok()
             });
             match read {
+                _ if kept.is_err() => return NoHeadroom.into(),
                 Ok(ReadProgress::Here(more)) => self.bring(more.await),
                 Ok(_) => return self.shape.reply(items),
                 Err(broken) => return Reply::error(format!("ERR {broken}")),

@@ -6,6 +6,7 @@
 
 use super::long::Long;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
+use crate::base::headroom::NoHeadroom;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Deepest nesting of a reply. Deeper ones are written as an error in the place of what lies too deep.
@@ -65,6 +66,12 @@ pub enum Reply {
     Several(Vec<Reply>),
     /// Many replies, read while they are written; also under a [name](Reply::Named). Inside another all of it at once.
     Long(Long),
+}
+
+impl From<NoHeadroom> for Reply {
+    fn from(refused: NoHeadroom) -> Reply {
+        Reply::error(refused.to_string())
+    }
 }
 
 impl Reply {
@@ -136,6 +143,11 @@ impl Reply {
             }
             reply => reply,
         }
+    }
+
+    /// About how much memory it holds, with what its bytes lie in.
+    pub fn memory(&self) -> usize {
+        self.weight() + 3 * size_of::<Reply>()
     }
 
     /// About how many bytes it takes, but for what is read while it is written.

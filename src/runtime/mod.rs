@@ -154,6 +154,8 @@ fn lower_maxclients(settings: &Settings) {
 /// Half of the cores. The other half is for flushes, compactions, syncs and other processes. Fewer
 /// are faster, too: a waiting task commits for all that are ready, so the more tasks share a thread
 /// the larger is a batch, and none has to be woken on another core.
+///
+/// On two cores a second thread serves pipelines faster, but single commands take more CPU and have a longer tail.
 fn io_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }

@@ -17,6 +17,7 @@ use super::links::{Links, invalid};
 use super::meeting::{Introduction, accept, refuse_encryption, tune};
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
+use crate::base::headroom::HEADROOM;
 use crate::base::id::NodeId;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
@@ -59,7 +60,7 @@ impl Answers {
 
     /// Waits while the peer leaves too much unread.
     async fn keep_up(&self) {
-        while self.out.lock().len() > MAX_ANSWER_BYTES {
+        while self.out.lock().len() > MAX_ANSWER_BYTES.min(HEADROOM.limit() / 64) {
             self.written.notified().await;
         }
     }

@@ -1,7 +1,8 @@
 //! The connected clients: a register that CLIENT LIST reads and CLIENT KILL acts on.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use parking_lot::Mutex;
@@ -10,14 +11,27 @@ use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
 use crate::base::budget::Budget;
+use crate::base::headroom::HEADROOM;
 use crate::commands::{Session, Spec};
 use crate::config::OutputLimit;
+use crate::replication::turnstile::Turnstile;
+
+/// Bytes of `maxmemory` for each client from which on they are a crowd: eight times the buffers that a busy one keeps.
+const CROWDED_BYTES: usize = 512 << 10;
+/// Bytes of `maxmemory` that each client needs: four times what an idle one takes.
+const LEAST_BYTES: usize = 32 << 10;
+/// So many are let in although no memory is free: an operator has to get through.
+const ALWAYS_ADMITTED: usize = 128;
 
 /// All connections of a node.
-#[derive(Default)]
 pub struct Clients {
     entries: DashMap<u64, Arc<Client>>,
+    count: AtomicUsize,
     last: AtomicU64,
+    /// Under `maxmemory`, batches with many bytes pass here.
+    pub large_batches: Turnstile,
+    /// In a crowd, all other batches pass here.
+    pub crowd: Turnstile,
     /// Counts the requests that wait, and the replies that are unread, of the connections that have many.
     pub buffers: Arc<Budget>,
 }
@@ -78,7 +92,38 @@ impl Unread {
     }
 }
 
+impl Default for Clients {
+    fn default() -> Clients {
+        Clients {
+            entries: DashMap::default(),
+            count: AtomicUsize::new(0),
+            last: AtomicU64::new(0),
+            large_batches: Turnstile::new(Duration::from_millis(500)),
+            crowd: Turnstile::new(Duration::from_millis(50)),
+            buffers: Arc::default(),
+        }
+    }
+}
+
 impl Clients {
+    /// Whether there are more than can keep their usual buffers under `maxmemory`.
+    #[inline]
+    pub fn is_crowded(&self) -> bool {
+        self.len() > HEADROOM.limit() / CROWDED_BYTES
+    }
+
+    /// Whether connections are to keep their buffers small.
+    #[inline]
+    pub fn must_be_frugal(&self) -> bool {
+        HEADROOM.is_limited() && (self.is_crowded() || HEADROOM.is_tight())
+    }
+
+    /// Whether `maxmemory` leaves room for one more.
+    pub fn has_room(&self) -> bool {
+        self.len() < ALWAYS_ADMITTED
+            || self.len() < HEADROOM.limit() / LEAST_BYTES && !HEADROOM.is_exhausted()
+    }
+
     /// An id that was not given before.
     pub fn next_id(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
@@ -104,18 +149,22 @@ impl Clients {
             paused: AtomicBool::new(false),
             state: Mutex::new(state),
         });
-        self.entries.insert(id, client.clone());
+        if self.entries.insert(id, client.clone()).is_none() {
+            self.count.fetch_add(1, Ordering::Relaxed);
+        }
         client
     }
 
     /// Takes a connection out.
     pub fn remove(&self, id: u64) {
-        self.entries.remove(&id);
+        if self.entries.remove(&id).is_some() {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
     /// How many there are.
     pub fn len(&self) -> usize {
-        self.entries.len()
+        self.count.load(Ordering::Relaxed)
     }
 
     /// Whether nobody is connected.

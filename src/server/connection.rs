@@ -15,6 +15,7 @@ mod pushes;
 mod read_ahead;
 mod slot_refresh;
 mod transaction;
+mod turn;
 mod waiting;
 
 use std::collections::VecDeque;
@@ -35,6 +36,7 @@ use self::exchange::Exchange;
 use self::read_ahead::Decoded;
 use self::slot_refresh::SlotRefresh;
 use self::transaction::{Queued, finished};
+use self::turn::{PipelineTurn, unless_too_large};
 use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
@@ -60,10 +62,6 @@ use crate::tls::Stream;
 
 /// Replies of a pipeline are written when they reach this size, not only at its end.
 const FLUSH_BYTES: usize = 256 * 1024;
-
-/// After this many requests the connection yields to other tasks: about one socket read of small
-/// requests.
-const TURN: usize = 1_000;
 
 /// How often a paused command looks whether the pause has been lifted.
 const PAUSE_STEP: Duration = Duration::from_millis(50);
@@ -118,6 +116,7 @@ struct Connection {
     ahead: VecDeque<Decoded>,
     output: BytesMut,
     exchange: Exchange,
+    turn: PipelineTurn,
     /// Replies that wait for other nodes, and those after them.
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
     /// Keys that the waiting ones touch.
@@ -174,6 +173,7 @@ impl Server {
             ahead: VecDeque::new(),
             output: BytesMut::new(),
             exchange: Exchange::default(),
+            turn: PipelineTurn::new(),
             long: Vec::new(),
             waiting: FuturesOrdered::new(),
             touched: SmallVec::new(),
@@ -237,6 +237,7 @@ impl Connection {
             // held while others are served: a thread has eight of those, and without one every look at anything shared is slow.
             let node = self.server.current.get();
             let ended = match read {
+                Ok(()) if self.must_queue() => Box::pin(self.queue_batch(&node, &mut stream)).await,
                 Ok(()) => self.serve_batch(&node, &mut stream).await,
                 Err(end) => Err(end),
             };
@@ -306,7 +307,7 @@ impl Connection {
     async fn serve_batch(&mut self, node: &Arc<Node>, stream: &mut Stream) -> Result<(), End> {
         self.refresh();
         let mut began = Instant::now();
-        let mut served = 0;
+        self.turn.begin_batch();
         loop {
             match self.next_request(node) {
                 Ok(Some(request)) => {
@@ -329,11 +330,10 @@ impl Connection {
                     if self.waits.is_some() {
                         return self.finish_batch(node, stream).await;
                     }
-                    served += 1;
-                    if self.output.len() >= FLUSH_BYTES || served == TURN {
+                    if self.ends_turn() {
                         self.finish_batch(node, stream).await?;
                         yield_now().await;
-                        (began, served) = (Instant::now(), 0);
+                        began = Instant::now();
                     }
                 }
                 Ok(None) => {
@@ -517,7 +517,7 @@ impl Connection {
             self.commit = Some((ticket, at));
         }
         if self.waiting.is_empty() {
-            self.put(finished, running);
+            self.put(finished, running, *began);
         } else {
             self.await_reply(ready(finished), running);
         }
@@ -528,14 +528,14 @@ impl Connection {
         reply: impl Future<Output = Finished> + Send + 'static,
         running: Running,
     ) {
-        let answered = reply.map(move |finished| (finished, running));
+        let answered = reply.map(move |it| (unless_too_large(it, running.spec), running));
         self.waiting.push_back(Box::pin(answered));
     }
 
-    fn put(&mut self, finished: Finished, running: Running) {
+    fn put(&mut self, finished: Finished, running: Running, now: Instant) {
         let Finished { reply, wrote } = finished;
         self.wrote = wrote.or(self.wrote);
-        let took = running.began.elapsed();
+        let took = now.saturating_duration_since(running.began);
         if let Some(spec) = running.spec {
             self.server.stats.ran(spec, took, reply.is_error());
             self.server.spikes.ran(spec, took);
@@ -582,7 +582,7 @@ impl Connection {
 
     async fn drain(&mut self) {
         while let Some((finished, running)) = self.waiting.next().await {
-            self.put(finished, running);
+            self.put(finished, running, Instant::now());
         }
         self.touched.clear();
     }

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 use tokio::time::sleep;
 
 use super::Server;
+use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::commands::core::errors::{NO_AUTH, miscounted};
 use crate::commands::core::handling::InMulti;
 use crate::commands::core::host::{Host, Pause, PauseScope};
@@ -111,6 +112,7 @@ impl Server {
                 self.start_local(spec, session, |session| run(&call, session, &**self))
             }
             Handler::Cluster(run) => match run(&call, session) {
+                Ok(ClusterCall::Watch(_)) if HEADROOM.is_exhausted() => done(NoHeadroom.into()),
                 Ok(ClusterCall::Watch(keys)) => start_watch(node, session, keys),
                 Ok(ClusterCall::Sleep { ms }) => self.start_sleep(ms),
                 Ok(ClusterCall::SetReaping(enabled)) => {

@@ -76,7 +76,7 @@ impl Server {
     }
 
     fn is_full(&self) -> bool {
-        self.clients.len() >= self.settings.config().maxclients as usize
+        self.clients.len() >= self.settings.config().maxclients as usize || !self.clients.has_room()
     }
 
     /// Whether protected mode keeps a client out.

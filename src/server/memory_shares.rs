@@ -1,7 +1,8 @@
 //! How `maxmemory` is shared out, and the watch that keeps the process within it.
 //!
 //! Shares are fixed, since a cache that shrinks gives the system little back: the rows that stay lie on most of its pages.
-//! What has no share, such as the index of deadlines and the allocator's waste, grows slowly, and the row cache yields to it.
+//! The row cache yields to what grows slowly and has no share, such as the allocator's waste. What grows fast, as a command
+//! does, is held to the [headroom](crate::base::headroom).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Server;
+use super::memory_gauge::GAUGE;
 use super::observe::system;
+use crate::base::headroom::HEADROOM;
 use crate::config::Config;
 use crate::env::blocking;
 use crate::node::Node;
@@ -78,7 +81,8 @@ impl MemoryShares {
         let replica = node.replica();
         replica.pages().budget().set_limit(as_size(self.in_flight));
         replica.committer().set_limit_at_most(self.part(16));
-        node.coordinator.limit_queues(self.part(4), self.part(16));
+        node.coordinator
+            .limit_queues(self.part(4), self.part(16), self.part(64));
     }
 
     /// The row cache's next capacity, given what it may hold and holds, and what the process takes.
@@ -86,7 +90,7 @@ impl MemoryShares {
         let next = if resident > self.tight() {
             let held = held.min(capacity);
             held.saturating_sub((resident - self.tight()).max(held / 8))
-        } else if resident < self.all / 8 * 7 {
+        } else if resident < self.tight() - self.all / 16 {
             capacity + self.all / 256
         } else {
             capacity
@@ -94,9 +98,25 @@ impl MemoryShares {
         next.min(self.rows).max(least_rows(self.all))
     }
 
-    /// From where on memory is given back.
+    /// The most that work may let the process take: a little more than all, which leaves most of a tenth for what is too small
+    /// to be refused. The store keeps the shares that it was `opened` with.
+    fn ceiling(&self, opened: &MemoryShares) -> usize {
+        let beyond = opened.of_store().saturating_sub(self.of_store());
+        let ceiling = self.all.saturating_add(self.all / 50 + beyond);
+        if self.is_set {
+            as_size(ceiling)
+        } else {
+            usize::MAX
+        }
+    }
+
+    fn of_store(&self) -> u64 {
+        self.blocks + self.segment * SEGMENTS
+    }
+
+    /// From where on memory is given back. Under a limit that was set, the rest is the headroom of commands.
     fn tight(&self) -> u64 {
-        self.all / 20 * 19
+        self.all / 20 * if self.is_set { 17 } else { 19 }
     }
 }
 
@@ -112,20 +132,25 @@ impl Server {
     /// Keeps the process within its memory, for as long as it runs.
     pub async fn watch_memory(self: Arc<Self>) {
         let total = system::total_memory();
-        loop {
-            sleep(LOOK).await;
+        let shares = || {
             let config = self.settings.config();
-            let shares = MemoryShares::within(total, config.maxmemory, config.max_in_flight);
-            drop(config);
+            MemoryShares::within(total, config.maxmemory, config.max_in_flight)
+        };
+        let opened = shares();
+        loop {
+            let shares = shares();
+            HEADROOM.set_limit(shares.ceiling(&opened), GAUGE);
             self.clients.buffers.set_limit(shares.part(8));
             let node = self.node();
             let env = node.coordinator.env.clone();
             blocking(&*env, move || fit(&node, &shares)).await;
+            sleep(LOOK).await;
         }
     }
 }
 
-/// Gives back free pages and cached rows if the process takes too much, and lets the cache grow again if it does not. Blocks.
+/// Gives back free pages, cached rows and at last indexes if the process takes too much, and lets them grow again if it
+/// does not. Blocks.
 fn fit(node: &Node, shares: &MemoryShares) {
     let replica = node.replica();
     let in_flight = replica.pages().budget().used() as u64;
@@ -137,6 +162,12 @@ fn fit(node: &Node, shares: &MemoryShares) {
     let next = shares.next_rows(capacity, replica.cache_bytes(), resident());
     if next != capacity {
         replica.set_cache_bytes(next);
+    }
+    replica.spill_deadlines(shares.rows);
+    if next == least_rows(shares.all) && HEADROOM.is_tight() {
+        replica.shed();
+    } else if let Err(fault) = replica.relist() {
+        tracing::debug!(%fault, "range tombstones were not listed");
     }
 }
 
@@ -163,6 +194,15 @@ mod tests {
     }
 
     #[test]
+    fn a_limit_that_is_lowered_leaves_the_store_what_it_was_opened_with() {
+        let [opened, lowered] =
+            [None, Some(200 * MIB)].map(|it| MemoryShares::within(16 * GIB, it, None));
+        assert_eq!(opened.ceiling(&opened), usize::MAX);
+        assert_eq!(lowered.ceiling(&lowered) as u64, 204 * MIB);
+        assert_eq!(lowered.ceiling(&opened) as u64, (204 + 1024 - 65) * MIB);
+    }
+
+    #[test]
     fn the_row_cache_yields_to_other_memory_and_comes_back() {
         let shares = MemoryShares::within(16 * GIB, Some(512 * MIB), None);
         let settle = |mut capacity, others| {
@@ -171,7 +211,7 @@ mod tests {
             }
             capacity
         };
-        let squeezed = settle(shares.rows, 420 * MIB);
+        let squeezed = settle(shares.rows, 370 * MIB);
         assert!((28 * MIB..=67 * MIB).contains(&squeezed), "{squeezed}");
         assert_eq!(settle(squeezed, 600 * MIB), 8 * MIB);
         assert_eq!(settle(squeezed, 200 * MIB), shares.rows);

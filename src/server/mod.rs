@@ -25,6 +25,7 @@ pub mod http;
 mod layouts;
 pub mod listener;
 mod logins;
+mod memory_gauge;
 pub mod memory_shares;
 mod migrate;
 mod multi_partition;

@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use super::clients::{Client, Unread};
 use super::observe::monitor;
 use crate::base::glob;
+use crate::base::headroom::{HEADROOM, STEP};
 use crate::base::id::Db;
 use crate::commands::core::session::Subscription;
 use crate::commands::node::pubsub::{Listening, News};
@@ -89,6 +90,8 @@ impl PubSub {
         kind: Subscription,
         name: &Bytes,
     ) -> bool {
+        // A copy, or the name would keep its client's read buffer alive.
+        let name = &Bytes::copy_from_slice(name);
         let mut register = self.register.write();
         let subscriber = register.subscriber(id, client);
         let inbox = subscriber.inbox.clone();
@@ -339,12 +342,13 @@ impl Inbox {
         }
     }
 
-    /// Disconnects the client if it leaves more unread than it may.
+    /// Disconnects the client if it leaves more unread than it may, or lags while the process has no memory left.
     fn check(&self, waiting: &mut Waiting, limit: &OutputLimit) {
         let bytes = waiting.bytes.saturating_add(waiting.writing) as u64;
-        if waiting.unread.is_too_much(bytes, limit) {
+        let is_too_much = waiting.unread.is_too_much(bytes, limit);
+        if is_too_much || waiting.bytes >= STEP && HEADROOM.is_exhausted() {
             // What it was not sent it will never be sent: nothing more is kept for it.
-            waiting.messages.clear();
+            waiting.messages = VecDeque::new();
             waiting.bytes = 0;
             let state = self.client.state.lock();
             let Session { id, addr, .. } = &state.session;

@@ -4,8 +4,11 @@ use std::io::Write;
 use std::thread;
 use std::time::Duration;
 
-use super::process::{Cluster, Node};
-use super::wire::{Value, request};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use super::place::coordinator;
+use super::process::{Cluster, Node, TIMEOUT, eventually};
+use super::wire::{Value, Wire, request};
 
 const PIPELINE: usize = 500;
 
@@ -42,6 +45,27 @@ fn for_each(
     }
 }
 
+/// Whether a command was refused for memory; any other error fails the test.
+fn is_refused(reply: &Value) -> bool {
+    let says = |what| reply.is_error() && reply.error().contains(what);
+    let is_refused = says("OOM ") || says("not enough memory");
+    assert!(is_refused || !reply.is_error(), "{reply:?}");
+    is_refused
+}
+
+/// Adds so many members to a set or sorted set, a hundred at a time.
+fn add_members(node: &Node, command: &str, key: &str, count: usize) {
+    let mut wire = node.wire();
+    for first in (0..count).step_by(100) {
+        let mut words = vec![command.to_owned(), key.to_owned()];
+        for n in first..first + 100 {
+            words.extend((command == "ZADD").then(|| n.to_string()));
+            words.push(format!("{n:0100}"));
+        }
+        assert_eq!(wire.call(&words), Value::Int(100));
+    }
+}
+
 /// Sizes change over time, so that the room of earlier values does not fit later ones.
 fn value(n: usize) -> String {
     let len = [100, 20, 300, 60][n * 4 / sizes().1];
@@ -52,6 +76,8 @@ fn value(n: usize) -> String {
 fn more_data_than_fits_is_written_and_read_within_the_limit() {
     let mut cluster = limited(1);
     let (node, keys) = (&mut cluster.nodes[0], sizes().1);
+    // A start reads every row.
+    node.starts_within = TIMEOUT * (1 + keys as u32 / 2_000_000);
     for_each(node, 0..keys, |n| {
         let (key, value) = (format!("key:{n}"), value(n));
         match n % 8 {
@@ -105,4 +131,191 @@ fn clients_that_do_not_read_wait_and_those_that_send_without_end_are_closed() {
         (0..2_000).for_each(|_| assert_eq!(wire.read().unwrap().text(), value));
     }
     check_peak(node);
+}
+
+#[test]
+fn keys_whose_deadlines_are_not_in_memory_expire() {
+    let cluster = limited(1);
+    let (node, keys) = (&cluster.nodes[0], sizes().1 / 4);
+    // All at once, so that none is reaped before the index has spilled.
+    let now = node.wire().say("TIME").items()[0].text();
+    let end = (now.parse::<usize>().unwrap() + keys / 10_000).to_string();
+    for_each(node, 0..keys, |n| {
+        let key = format!("key:{n}");
+        let end = if n % 100 == 0 { "9999999999" } else { &end };
+        (request(&["SET", &key, "v", "EXAT", end]), "OK".into())
+    });
+    let mut left = keys;
+    while left > keys / 100 {
+        let before = left;
+        eventually("more keys are reaped", || {
+            left = node.wire().say("DBSIZE").int() as usize;
+            left < before
+        });
+    }
+    assert_eq!(left, keys / 100);
+    check_peak(node);
+}
+
+#[test]
+fn a_short_command_that_would_take_too_much_is_refused_and_changes_nothing() {
+    let cluster = limited(1);
+    let (node, count) = (&cluster.nodes[0], sizes().1 / 2);
+    add_members(node, "ZADD", "{a}large", count);
+    add_members(node, "SADD", "{a}small", 2_000);
+    let mut wire = node.wire();
+    for line in [
+        "ZUNIONSTORE {a}target 1 {a}large",
+        "ZUNIONSTORE {b}target 2 {a}large {c}other",
+        "ZREMRANGEBYSCORE {a}large -inf (190000",
+        "SRANDMEMBER {a}small -9000000",
+        "SORT {a}large ALPHA GET x* GET y* GET z* GET # STORE {b}target",
+    ] {
+        assert!(is_refused(&wire.say(line)), "{line}");
+        check_peak(node);
+    }
+    for script in [
+        "local t = {} for i = 1, 4e6 do t[i] = string.rep('x', 50) .. i end",
+        "return #string.rep('x', 2e8)",
+        "local v = string.rep('x', 9000) for i = 1, 1e5 do redis.call('RPUSH', KEYS[1], v) end",
+        "local t = {} for i = 1, 99 do t[i] = redis.call('ZRANGE', '{a}large', 0, -1) end",
+    ] {
+        let reply = wire.call(&["EVAL", script, "1", "{a}target"]);
+        assert!(is_refused(&reply), "{script}");
+        check_peak(node);
+    }
+    assert_eq!(wire.say("EXISTS {a}target {b}target"), Value::Int(0));
+    // What only passes over the rows, streams them, or needs little, is served.
+    assert_eq!(wire.say("ZCOUNT {a}large 1 +inf").int() as usize, count - 1);
+    assert_eq!(wire.say("ZRANGE {a}large 0 -1").items().len(), count);
+    let stored = wire.say("SUNIONSTORE {b}target {a}small {c}other");
+    assert_eq!(stored, Value::Int(2_000));
+    check_peak(node);
+}
+
+#[test]
+fn what_a_client_piles_up_is_refused_in_the_end() {
+    let cluster = limited(1);
+    let (node, text) = (&cluster.nodes[0], "v".repeat(10_000));
+    let most = sizes().0 as usize * 200;
+    for (first, words) in [("MULTI", &["SET", "k"][..]), ("PING", &["SUBSCRIBE"])] {
+        let mut wire = node.wire();
+        wire.say(first);
+        let mut send = |n: usize| wire.call(&[words, &[&format!("{n}{text}")]].concat());
+        assert!((0..most).any(|n| is_refused(&send(n))), "{words:?}");
+        check_peak(node);
+        if first == "MULTI" {
+            assert!(wire.say("EXEC").error().starts_with("EXECABORT"));
+        }
+    }
+    eventually("the memory is free again", || {
+        !is_refused(&node.wire().say("WATCH k"))
+    });
+}
+
+#[test]
+fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
+    // Together with other tests its sockets could be more than a process may open by default.
+    let most = getrlimit(Resource::Nofile).maximum;
+    let (current, maximum) = (most, most);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+    let cluster = limited(1);
+    let (node, value) = (&cluster.nodes[0], "v".repeat(900_000));
+    let connect = || -> Vec<Wire> { (0..300).map(|_| node.wire()).collect() };
+    let set = request(&["SET", "k", &value]);
+    let (most, end) = set.split_at(set.len() - 10);
+    let mut writers = connect();
+    writers.iter_mut().for_each(|wire| wire.send(most).unwrap());
+    let mut refused = 0;
+    for wire in &mut writers {
+        wire.send(end).unwrap();
+        refused += usize::from(is_refused(&wire.read().unwrap()));
+        assert_eq!(wire.say("PING"), "PONG".into());
+    }
+    assert!(refused < writers.len());
+    check_peak(node);
+    drop(writers);
+
+    eventually("the writers have left", || {
+        node.figure("redis_connected_clients") == 0
+    });
+    let (pipeline, reply) = (
+        request(&["SET", "s", &value[..200]]).repeat(60),
+        &value[..15_000],
+    );
+    assert_eq!(node.wire().call(&["SET", "reply", reply]), "OK".into());
+    let mut crowd: Vec<Wire> = (0..2).flat_map(|_| connect()).collect();
+    let pipeline = [pipeline, request(&["GET", "reply"]).repeat(9)].concat();
+    crowd.iter_mut().for_each(|it| it.send(&pipeline).unwrap());
+    for wire in &mut crowd {
+        (0..60).for_each(|_| assert_eq!(wire.read().unwrap(), "OK".into()));
+        (0..9).for_each(|_| assert_eq!(wire.read().unwrap(), reply.into()));
+    }
+    check_peak(node);
+    drop(crowd);
+
+    // Each alone is far from the output buffer limit.
+    let mut subscribers = connect().split_off(280);
+    for (n, wire) in subscribers.iter_mut().enumerate() {
+        let subscribe = format!("SUBSCRIBE {n}");
+        eventually("it subscribes", || !is_refused(&wire.say(&subscribe)));
+    }
+    let mut publisher = node.wire();
+    for n in 0..20_000 {
+        is_refused(&publisher.call(&["PUBLISH", &(n % 20).to_string(), &value[..15_000]]));
+    }
+    check_peak(node);
+    drop(subscribers);
+    eventually("large values are served again", || {
+        !is_refused(&publisher.call(&["SET", "k", &value]))
+    });
+}
+
+#[test]
+fn large_replies_and_changes_from_other_nodes_stay_within_the_limit() {
+    let cluster = limited(3);
+    let (first, value) = (&cluster.nodes[0], "v".repeat(300_000));
+    for n in 0..30 {
+        let set = first.wire().call(&["SET", &n.to_string(), &value]);
+        assert_eq!(set, "OK".into());
+    }
+    for_each(first, 0..1_000, |n| {
+        let get = request(&["GET", &(n % 30).to_string()]);
+        (get, value.as_str().into())
+    });
+    cluster.nodes.iter().for_each(check_peak);
+
+    // So many at once are more than fits, although each is too small to count as large.
+    thread::scope(|scope| {
+        for n in 0..60 {
+            let (mut wire, value) = (cluster.nodes[n % 3].wire(), &value);
+            scope.spawn(move || {
+                // Nodes that are this busy may time out.
+                (0..8).for_each(|key| drop(wire.call(&["SET", &key.to_string(), value])));
+            });
+        }
+    });
+    cluster.nodes.iter().for_each(check_peak);
+
+    // Each node is sent as much as it admits of its own clients by both of the others.
+    let elements = vec!["element"; sizes().0 as usize * 150];
+    let push = |node: &Node| {
+        let mut wire = node.wire();
+        let is_own = |key: &String| {
+            coordinator(&wire.call(&["DYNAMO.WHERE", key])).is_ok_and(|it| it == node.name)
+        };
+        let key = (0..).map(|n| format!("list:{n}")).find(is_own).unwrap();
+        let words = [&["RPUSH", &key], &elements[..]].concat();
+        (0..3).filter(|_| !is_refused(&wire.call(&words))).count()
+    };
+    let pushed = thread::scope(|scope| {
+        let pushing = cluster.nodes.iter().map(|it| scope.spawn(|| push(it)));
+        let pushing: Vec<_> = pushing.collect();
+        pushing
+            .into_iter()
+            .map(|it| it.join().unwrap())
+            .sum::<usize>()
+    });
+    assert!(pushed > 0);
+    cluster.nodes.iter().for_each(check_peak);
 }

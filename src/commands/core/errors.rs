@@ -8,6 +8,7 @@ use super::call::Call;
 use super::handling::Mark;
 use super::spec::Spec;
 use crate::base::budget::NO_MEMORY;
+use crate::base::headroom::NoHeadroom;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
 
@@ -54,6 +55,12 @@ impl From<Fault> for CommandError {
             Fault::NoMemory => NO_MEMORY.into(),
             fault => CommandError::Fault(fault),
         }
+    }
+}
+
+impl From<NoHeadroom> for CommandError {
+    fn from(_: NoHeadroom) -> Self {
+        NO_MEMORY.into()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
@@ -124,7 +125,7 @@ fn bounded_items(
     mut payload: DumpPayload,
     key: &[u8],
 ) -> impl Iterator<Item = Result<Item, CommandError>> {
-    let mut room = MAX_STRING_BYTES;
+    let (mut room, mut growth) = (MAX_STRING_BYTES, HEADROOM.growth());
     let mut group = 0;
     let mut consumer = 0;
     std::iter::from_fn(move || payload.next_item().transpose()).map(move |item| {
@@ -147,6 +148,7 @@ fn bounded_items(
         room = room
             .checked_sub(ROW_BYTES + key.len() + size)
             .ok_or(TOO_LARGE)?;
+        growth.measure()?;
         Ok(item)
     })
 }

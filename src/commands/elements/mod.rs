@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::core::call::{Call, Cursor, int};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use crate::base::glob;
+use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::base::rng::Rng;
@@ -112,7 +113,14 @@ pub fn draw(
         // No dearer than one by one.
         Draw::Any(count) if (2..=count).contains(&held.count) => {
             let all = sample(look, key, held, u64::MAX, &mut rng)?;
-            Ok((0..count).filter_map(|_| rng.pick(&all).cloned()).collect())
+            let (mut drawn, mut growth, now) = (Vec::new(), HEADROOM.growth(), look.now());
+            for element in (0..count).filter_map(|_| rng.pick(&all)) {
+                // The reply has its bytes once for each time that it is drawn.
+                growth
+                    .keep(3 * size_of::<Reply>() + element.name.len() + element.text(now).len())?;
+                drawn.push(element.clone());
+            }
+            Ok(drawn)
         }
         Draw::Any(count) => {
             let mut drawn = Vec::new();

@@ -9,6 +9,7 @@
 
 use bytes::Bytes;
 
+use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::handling::{InScript, Mark};
@@ -238,6 +239,9 @@ fn unsubscribe_shards(call: &Call, session: &mut Session, host: &dyn Host) -> An
 
 /// Subscribes, with one confirmation for each name. Messages that are already queued come first.
 fn subscribe(call: &Call, session: &mut Session, host: &dyn Host, kind: Subscription) -> Answer {
+    if HEADROOM.is_exhausted() {
+        return Err(NoHeadroom.into());
+    }
     let mut replies = host.messages(session.id);
     for name in &call.args[1..] {
         if host.subscribe(session.id, kind, name) {

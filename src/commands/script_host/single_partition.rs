@@ -94,6 +94,9 @@ pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
         &mut host,
     );
     match host.end {
+        None if matches!(&reply, Reply::Error(why) if *why == lua::OUTGROWN) => {
+            Err(lua::OUTGROWN.into())
+        }
         // A script that was told to stop may have finished first, or with another reply.
         None => match overseer.must_end() {
             Some(why) => Err(format!("ERR {why}").into()),

@@ -1,6 +1,7 @@
 //! LCS: the longest common subsequence of two strings, by the textbook table. Where several are as long, the walk back
 //! through the table takes the same turns as Redis', so that the answers agree.
 
+use crate::base::headroom::HEADROOM;
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
@@ -169,6 +170,7 @@ fn zeros(one: usize, other: usize) -> Result<Vec<u32>, CommandError> {
         .filter(|cells| *cells <= MOST);
     let cells = cells
         .ok_or("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")?;
+    HEADROOM.check(cells * size_of::<u32>())?;
     let mut zeros = Vec::new();
     zeros
         .try_reserve_exact(cells)

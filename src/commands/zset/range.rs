@@ -191,10 +191,12 @@ impl Range {
             Range::Rank(..) => return Ok(None),
         };
         let mut end = |back| {
-            Ok(RankWindow::end(back, 1)
-                .read(look, key, held)?
-                .pop()
-                .map(|scored| place_of(scored.score)))
+            Ok::<_, Fault>(
+                RankWindow::end(back, 1)
+                    .read(look, key, held)?
+                    .pop()
+                    .map(|scored| place_of(scored.score)),
+            )
         };
         let (first, last) = (end(false)?, end(true)?);
         let at = first.filter(|_| first == last);

@@ -130,7 +130,7 @@ impl Ranks {
     }
 
     /// Forgets all but the `count` collections that were asked last.
-    fn keep(&mut self, count: usize) {
+    pub fn keep(&mut self, count: usize) {
         while self.known.len() > count
             && let Some((oldest, _)) = self.known.iter().min_by_key(|(_, chunks)| chunks.asked)
         {

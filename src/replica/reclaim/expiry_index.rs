@@ -6,6 +6,10 @@
 //! when the region is opened, kept by the apply path. Names are not in it: a token leads to its row in the store as quickly
 //! as a name would, and names would be most of the memory. An index in the store would cost every write with an end two
 //! rows more, and every takeover of it would have to be as right as the rows are.
+//!
+//! Where that takes too much memory, the latest entries are [spilled](ExpiryIndex::spill): of them only the earliest
+//! deadline of each Merkle leaf is kept. When that comes, the leaf's rows are read, which finds what is due and the next
+//! deadline. So keys that end soon stay exact, and the others cost nothing until their time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +17,10 @@ use crate::causality::expiry::{of_key, of_whole};
 use crate::causality::{Cell, KeySummary};
 use crate::model::Visible;
 use crate::ring::slot::Token;
+use crate::storage::tree::LEAVES;
+
+/// What an entry takes.
+pub const DEADLINE_BYTES: u64 = 32;
 
 /// The deadlines of a region's keys, in order.
 #[derive(Debug, Default)]
@@ -22,6 +30,25 @@ pub struct ExpiryIndex {
     sum: ExpirySum,
     /// Of a reservation: its moves, which only the region's index carries out.
     moves: Option<Vec<MovedDeadline>>,
+    spilled: Option<Box<Spilled>>,
+}
+
+/// What is known of the deadlines that have no entry.
+#[derive(Debug)]
+struct Spilled {
+    /// For each leaf: none of them comes before this. It may be too early, since a key that goes leaves it as it is.
+    earliest: [u64; LEAVES],
+    /// No leaf's comes before this.
+    first: u64,
+    /// The leaf that is being read, and the token at which that goes on. Its `earliest` stands for the tokens before.
+    visit: Option<(usize, u64)>,
+}
+
+impl Spilled {
+    fn note(&mut self, leaf: usize, end: u64) {
+        self.earliest[leaf] = self.earliest[leaf].min(end);
+        self.first = self.first.min(end);
+    }
 }
 
 /// A key's token, and its deadline before and after.
@@ -67,14 +94,82 @@ impl ExpiryIndex {
             self.sum.ms += u128::from(end);
         }
         if let Some(end) = before
-            && let Some(keys) = self.keys.get_mut(&(end, token))
+            && (self.remove(end, token) || self.spilled.is_some())
         {
-            *keys = keys.saturating_sub(1);
-            if *keys == 0 {
-                self.keys.remove(&(end, token));
-            }
             self.sum.keys = self.sum.keys.saturating_sub(1);
             self.sum.ms = self.sum.ms.saturating_sub(end.into());
+        }
+    }
+
+    /// A spilled key may take the entry of another one with its token and deadline. Their leaf is due then, and has both.
+    fn remove(&mut self, end: u64, token: Token) -> bool {
+        let Some(keys) = self.keys.get_mut(&(end, token)) else {
+            return false;
+        };
+        *keys = keys.saturating_sub(1);
+        if *keys == 0 {
+            self.keys.remove(&(end, token));
+        }
+        true
+    }
+
+    /// How many entries it has.
+    pub fn entries(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Spills all entries but the earliest `most`.
+    pub fn spill(&mut self, most: usize, leaf_of: impl Fn(Token) -> usize) {
+        while self.keys.len() > most
+            && let Some(((end, token), _)) = self.keys.pop_last()
+        {
+            let spilled = self.spilled.get_or_insert_with(|| {
+                Box::new(Spilled {
+                    earliest: [u64::MAX; LEAVES],
+                    first: u64::MAX,
+                    visit: None,
+                })
+            });
+            spilled.note(leaf_of(token), end);
+        }
+    }
+
+    /// The leaves in which spilled keys may have ended at `now`: one that was read in part, then the longest due.
+    pub fn due_leaves(&self, now: u64) -> Vec<usize> {
+        let Some(spilled) = &self.spilled else {
+            return Vec::new();
+        };
+        let visited = spilled.visit.map(|(leaf, _)| leaf);
+        let is_due = |leaf: &usize| spilled.earliest[*leaf] < now && visited != Some(*leaf);
+        let mut due: Vec<usize> = (0..LEAVES).filter(is_due).collect();
+        due.sort_by_key(|leaf| spilled.earliest[*leaf]);
+        visited.into_iter().chain(due).collect()
+    }
+
+    /// Some rows of a leaf are about to be read; answers the token to begin at, or one before the leaf.
+    pub fn begin_visit(&mut self, leaf: usize) -> u64 {
+        let Some(spilled) = &mut self.spilled else {
+            return 0;
+        };
+        let begun = spilled.visit.get_or_insert_with(|| {
+            spilled.earliest[leaf] = u64::MAX;
+            (leaf, 0)
+        });
+        if begun.0 == leaf { begun.1 } else { 0 }
+    }
+
+    /// They were read: none ends before `earliest`, and the leaf goes on at the token `next`, if it does.
+    pub fn end_visit(&mut self, leaf: usize, earliest: u64, next: Option<u64>) {
+        let Some(spilled) = &mut self.spilled else {
+            return;
+        };
+        spilled.note(leaf, earliest);
+        if spilled.visit.is_some_and(|(visited, _)| visited == leaf) {
+            spilled.visit = next.map(|next| (leaf, next));
+        }
+        spilled.first = spilled.earliest.iter().copied().min().unwrap_or(u64::MAX);
+        if spilled.first == u64::MAX && spilled.visit.is_none() {
+            self.spilled = None;
         }
     }
 
@@ -83,12 +178,17 @@ impl ExpiryIndex {
         self.sum
     }
 
-    /// The earliest deadline.
+    /// The earliest deadline, or a time before it where entries were spilled.
     pub fn first(&self) -> Option<u64> {
-        self.keys.first_key_value().map(|((end, _), _)| *end)
+        let exact = self.keys.first_key_value().map(|((end, _), _)| *end);
+        let spilled = self
+            .spilled
+            .iter()
+            .map(|it| it.visit.map_or(it.first, |_| 1));
+        spilled.chain(exact).min()
     }
 
-    /// Tokens of keys that have ended at `now`: of the `limit` that ended first.
+    /// Tokens of keys that have ended at `now`: of the `limit` entries that ended first.
     pub fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
         self.keys
             .keys()

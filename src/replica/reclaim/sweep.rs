@@ -65,13 +65,14 @@ impl Replica {
     }
 
     /// Keys of a region that have expired, or of which fields have, about `limit` at most, first those that ended first.
-    /// Costs what is due, however many rows there are.
+    /// Costs what is due, however many rows there are, and the leaves of spilled deadlines that are due.
     pub fn expired(&self, region: Region, now: u64, limit: usize) -> Result<Vec<Expired>, Fault> {
-        let due = self
+        let mut due = self
             .regions
             .existing(region)
             .map(|state| state.expiry_index.due(now, limit))
             .unwrap_or_default();
+        due.append(&mut self.due_among_spilled(region, now, limit)?);
         if due.is_empty() {
             return Ok(Vec::new());
         }
@@ -369,7 +370,7 @@ impl Replica {
 
     /// Calls `each` with the visible head rows of a region, of tokens from `from` to before `to`, until it breaks. Other
     /// rows are passed over, many of them by a new search.
-    fn walk(
+    pub(super) fn walk(
         &self,
         region: Region,
         from: u64,

@@ -50,6 +50,7 @@ fn command(
     let demand = Demand {
         keys: &|| key_set(key),
         length: Length::Unknown,
+        may_refuse: true,
     };
     let replicate = |delta, _| (told(), delta).1;
     let done = replica.update_keys((REGION, demand), 0, || Ok(()), change, Some(replicate));
@@ -77,6 +78,7 @@ fn members(replica: &Replica, key: &str) -> usize {
     let demand = Demand {
         keys: &|| key_set(key),
         length: Length::Unknown,
+        may_refuse: true,
     };
     let read = |view: &mut View| count(view, key);
     replica.view_keys((REGION, demand), 0, read).unwrap()
@@ -199,6 +201,7 @@ fn readers_of_a_reserved_key_or_of_the_whole_region_see_all_of_the_work() {
             let demand = Demand {
                 keys: &|| key_set("a"),
                 length: Length::Any,
+                may_refuse: true,
             };
             let read = |view: &mut View| count(view, "large").unwrap_or(0);
             replica.view_keys((REGION, demand), 0, read)

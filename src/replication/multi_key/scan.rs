@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::glob;
+use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::cluster::ClusterView;
@@ -212,17 +213,21 @@ impl Coordinator {
     ) -> Result<Reply, String> {
         let all = glob::is_everything(pattern);
         let mut from = Some(0);
-        let mut found = Vec::new();
+        let (mut found, mut growth) = (Vec::new(), HEADROOM.growth());
         while let Some(token) = from {
             let (keys, next) = self.page(scope, db, token, (PAGE, None)).await?;
-            found.extend(
-                keys.into_iter()
-                    .map(|(_, key)| key)
-                    .filter(|key| all || glob::matches(pattern, key)),
-            );
+            for (_, key) in keys {
+                if all || glob::matches(pattern, &key) {
+                    let key = Reply::bulk(key);
+                    if let Err(refused) = growth.keep(key.memory()) {
+                        return Ok(refused.into());
+                    }
+                    found.push(key);
+                }
+            }
             from = next;
         }
-        Ok(Reply::Array(found.into_iter().map(Reply::bulk).collect()))
+        Ok(Reply::Array(found))
     }
 
     /// Some visible keys, or those of a kind, from a token on, as the coordinator of its partition has them; about so many.

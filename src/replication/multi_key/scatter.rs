@@ -7,6 +7,7 @@ use futures_util::future::{FutureExt, join_all};
 use futures_util::{StreamExt, stream};
 use tokio::task::yield_now;
 
+use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::Region;
 use crate::commands::core::spec::{Across, Combine, Flags, Keys};
 use crate::replication::MANY_ARGUMENTS;
@@ -66,6 +67,7 @@ impl Coordinator {
             places,
             done: Vec::with_capacity(parts.len()),
             ticket: None,
+            growth: HEADROOM.growth(),
         };
         let task = move |args| Task {
             hops,
@@ -80,7 +82,7 @@ impl Coordinator {
             let part = split.done.len();
             split.done.push(Finished::reply(Reply::Nil));
             match self.start_in(region, task(args)) {
-                Started::Done(finished) => split.done[part] = finished,
+                Started::Done(finished) => split.done[part] = split.kept(finished),
                 Started::Committed(finished, ticket) => {
                     split.done[part] = finished;
                     split.ticket = split.ticket.max(Some(ticket));
@@ -96,7 +98,7 @@ impl Coordinator {
         let this = self.clone();
         Started::Later(Box::pin(async move {
             for (part, finished) in join_all(later).await {
-                split.done[part] = finished;
+                split.done[part] = split.kept(finished);
             }
             match split.finish() {
                 Started::Committed(finished, ticket) => this.committed(finished, ticket).await,
@@ -120,11 +122,9 @@ impl Coordinator {
                 Box::pin(this.run(task)).await
             }
         };
-        split.done = stream::iter(parts)
-            .map(run)
-            .buffered(PARTS_AT_ONCE)
-            .collect()
-            .await;
+        let done = stream::iter(parts).map(run).buffered(PARTS_AT_ONCE);
+        let done = done.map(|finished| split.kept(finished)).collect().await;
+        split.done = done;
         self.env.step_aside();
         split.finished()
     }
@@ -179,9 +179,19 @@ struct Split {
     done: Vec<Finished>,
     /// The commit that the parts evaluated here wait for.
     ticket: Option<Ticket>,
+    growth: Growth,
 }
 
 impl Split {
+    /// The outcome of a part, or a refusal if the replies of a read have become too large.
+    fn kept(&mut self, finished: Finished) -> Finished {
+        if self.writes || !HEADROOM.is_limited() {
+            return finished;
+        }
+        let kept = self.growth.keep(finished.reply.memory());
+        kept.map_or_else(Finished::from, |()| finished)
+    }
+
     fn finish(self) -> Started {
         match self.ticket {
             Some(ticket) => Started::Committed(self.finished(), ticket),

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::element_export;
+use crate::base::budget::NO_MEMORY;
+use crate::base::headroom::{Growth, HEADROOM, NoHeadroom};
 use crate::base::id::ActorId;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
@@ -21,6 +23,8 @@ use crate::resp::Reply;
 
 /// Keys that are asked for at once.
 const AT_ONCE: usize = 512;
+/// What an element, or what a pattern names for it, takes until the reply is made, beside its bytes.
+const SORTED_BYTES: usize = 128;
 
 impl Coordinator {
     pub(super) async fn sort(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
@@ -42,13 +46,15 @@ impl Coordinator {
             .into_iter()
             .flatten()
             .collect::<Vec<Bytes>>();
+        let mut growth = HEADROOM.growth();
+        growth.keep(elements.len() * (2 + sort.gets.len()) * SORTED_BYTES)?;
         let weights = match sort.weighed_by() {
             Some(pattern) => {
                 let keys = elements
                     .iter()
                     .map(|element| pattern.key_of(element))
                     .collect();
-                Some(self.named(task, keys).await)
+                Some(self.named(task, keys, &mut growth).await?)
             }
             None => None,
         };
@@ -62,7 +68,7 @@ impl Coordinator {
             .iter()
             .flat_map(|element| gets().map(|get| get.key_of(element)))
             .collect();
-        let found = self.named(task, keys).await;
+        let found = self.named(task, keys, &mut growth).await?;
         let shown = sort.show(&elements, found);
         match &sort.store {
             None => Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)).into()),
@@ -82,29 +88,29 @@ impl Coordinator {
         self: &Arc<Self>,
         task: &Task,
         keys: Vec<Option<(Bytes, Option<Bytes>)>>,
-    ) -> Vec<Option<Bytes>> {
+        growth: &mut Growth,
+    ) -> Result<Vec<Option<Bytes>>, Finished> {
         let mut found = Vec::with_capacity(keys.len());
         for some in keys.chunks(AT_ONCE) {
             let asked = some.iter().cloned().map(|named| async move {
-                let (key, field) = named?;
-                // One that holds something else is as good as absent.
-                let read = match field {
-                    None => self.plain(task, "GET", [key]).await,
-                    Some(field) => self.plain(task, "HGET", [key, field]).await,
+                let read = match named {
+                    None => return Ok(None),
+                    Some((key, None)) => self.plain(task, "GET", [key]).await,
+                    Some((key, Some(field))) => self.plain(task, "HGET", [key, field]).await,
                 };
-                if let Ok(Finished {
-                    reply: Reply::Bulk(text),
-                    ..
-                }) = read
-                {
-                    Some(text)
-                } else {
-                    None
+                match read.map(|done| done.reply).map_err(|failed| failed.reply) {
+                    Ok(Reply::Bulk(text)) => Ok(Some(text)),
+                    Err(Reply::Error(why)) if why == NO_MEMORY => Err(NoHeadroom),
+                    // One that holds something else is as good as absent.
+                    _ => Ok(None),
                 }
             });
-            found.extend(join_all(asked).await);
+            let texts = join_all(asked).await.into_iter();
+            let texts = texts.collect::<Result<Vec<_>, _>>()?;
+            growth.keep(texts.iter().flatten().map(Bytes::len).sum())?;
+            found.extend(texts);
         }
-        found
+        Ok(found)
     }
 
     /// Writes a list in place of all that is there.

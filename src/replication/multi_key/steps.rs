@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::element_export::{self, KeyOutline, internal, read_of};
+use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
@@ -32,6 +33,9 @@ use crate::model::score::to_value;
 use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
 use crate::replication::{Coordinator, Finished, Task, arguments};
 use crate::resp::Reply;
+
+/// What a gathered row takes, beside its name and value.
+const GATHERED_ROW_BYTES: usize = 320;
 
 impl Coordinator {
     pub(in crate::replication) async fn run_steps(self: &Arc<Self>, task: Task) -> Finished {
@@ -319,14 +323,14 @@ impl Coordinator {
                     let cell = cell_of(&image);
                     summarize::count_row(&mut summary, &row, &cell, |_, _| 0);
                     let index = summarize::index_of(&head, tag, &row, &cell);
-                    rows.0
-                        .extend(index.map(|(row, cell)| (row, Arc::new(cell))));
-                    rows.0.insert(row, Arc::new(cell));
+                    for (row, cell) in index.into_iter().chain([(row, cell)]) {
+                        rows.keep(row, cell)?;
+                    }
                 }
                 from = next;
             }
             cell.set_summary(Some(Box::new(summary)));
-            rows.0.insert(head, Arc::new(cell));
+            rows.keep(head, cell)?;
         }
         Ok(rows)
     }
@@ -404,17 +408,16 @@ impl Coordinator {
             args: &task.args,
         };
         let operation = bitmap::operation(&call).map_err(refused)?;
-        let mut texts = Vec::new();
+        let (mut texts, mut growth) = (Vec::new(), HEADROOM.growth());
         for key in call.cursor(3).rest() {
             let read = self.read_image(task, task.db, key).await?;
             if read.as_ref().is_some_and(|read| read.more) {
                 return Err(Reply::error(WRONG_TYPE).into());
             }
-            texts.push(
-                read.and_then(|read| read.image)
-                    .map(|image| image.winner.0)
-                    .unwrap_or_default(),
-            );
+            let image = read.and_then(|read| read.image);
+            let text = image.map(|image| image.winner.0).unwrap_or_default();
+            growth.keep(text.len())?;
+            texts.push(text);
         }
         let target = arg(task, 2);
         let out = operation.of(&texts);
@@ -614,8 +617,24 @@ impl Coordinator {
 }
 
 /// What keys hold as rows for a view.
-#[derive(Default)]
-struct Gathered(BTreeMap<Bytes, Arc<Cell>>);
+struct Gathered(BTreeMap<Bytes, Arc<Cell>>, Growth);
+
+impl Default for Gathered {
+    fn default() -> Gathered {
+        Gathered(BTreeMap::new(), HEADROOM.growth())
+    }
+}
+
+impl Gathered {
+    /// Takes in a row, if there is memory for it.
+    fn keep(&mut self, row: Bytes, cell: Cell) -> Result<(), Finished> {
+        let values = cell.versions().iter().map(|it| it.payload.data_len());
+        let bytes = GATHERED_ROW_BYTES + row.len() + values.sum::<usize>();
+        self.1.keep(bytes)?;
+        self.0.insert(row, Arc::new(cell));
+        Ok(())
+    }
+}
 
 impl RowSource for Gathered {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {

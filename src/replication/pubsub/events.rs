@@ -59,7 +59,7 @@ impl Coordinator {
             reap(draft)?;
             noted.expired = draft.outlived();
             noted.events = events::of_reaping(draft);
-            Ok(())
+            Ok::<(), Fault>(())
         };
         self.replica
             .update(region, now, reap, Some(|delta, _| self.replicate(delta)))?;

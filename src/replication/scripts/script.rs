@@ -136,6 +136,11 @@ impl Scripts {
         program
     }
 
+    /// Lowers the bytes of the texts that are kept.
+    pub(in crate::replication) fn keep_at_most(&self, bytes: usize) {
+        self.known.lock().set_capacity(KNOWN.min(bytes as u64));
+    }
+
     /// How many there are, and their texts' bytes.
     pub fn size(&self) -> (u64, u64) {
         let known = self.known.lock();

@@ -26,6 +26,7 @@ pub use self::fetch::{TransferError, Versions};
 pub use self::lines::{Lines, Turn};
 use self::loans::{Lent, Loans, chain};
 use super::CoordinatorCore;
+use super::turnstile::Turnstile;
 use crate::base::id::{NodeId, Region};
 use crate::causality::Text;
 use crate::causality::cell::texts_of;
@@ -48,6 +49,8 @@ pub struct Transfers {
     loans: Loans,
     /// Where changes wait behind large ones.
     pub lines: Arc<Lines>,
+    /// Under `maxmemory`, lent deltas pass here: they cannot be refused, and come from all peers at once.
+    pub turnstile: Turnstile,
 }
 
 /// The loan of a forwarded command. It ends when this is dropped: nobody waits for the command any more.
@@ -62,6 +65,7 @@ impl Transfers {
             core: core.clone(),
             loans: Loans::default(),
             lines: Arc::default(),
+            turnstile: Turnstile::new(core.timeout * 4),
         })
     }
 

@@ -30,6 +30,7 @@ impl Coordinator {
         let demand = Demand {
             keys: &|| self.key_set(task),
             length: self.length_of(task),
+            may_refuse: true,
         };
         let admit = || {
             trace::note(Step::Locked);

@@ -9,9 +9,12 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::ProtocolError;
 use crate::base::budget::{Budget, COUNTED_FROM, Share};
+use crate::base::headroom::HEADROOM;
 
 /// What a command makes of each small argument while it runs, in bytes: a version, a row and its place in a delta.
 const ELEMENT_BYTES: usize = 768;
+/// A request of which so much has come may take the last of the headroom: its share keeps such ones few.
+const FAR_BYTES: usize = 4 << 20;
 /// Bytes of a large argument that are read at once.
 const READ_BYTES: usize = 256 << 10;
 
@@ -54,6 +57,15 @@ impl Counting {
         }
     }
 
+    /// Refuses a request of which so many bytes have come, if the process has no memory for more: many that are each
+    /// too small to count add up.
+    pub fn check_partial(&mut self, bytes: usize) -> Result<(), ProtocolError> {
+        if HEADROOM.refuses_buffer(bytes) && (bytes < FAR_BYTES || HEADROOM.is_exhausted()) {
+            return Err(self.refuse(self.held()));
+        }
+        Ok(())
+    }
+
     /// Takes what has come of a large argument; answers it once it is all there, with its line end.
     pub fn take(
         &mut self,
@@ -62,7 +74,9 @@ impl Counting {
     ) -> Result<Option<Bytes>, ProtocolError> {
         let (mut bytes, mut share) = match self.large.take() {
             Some(large) => large,
-            None if self.budget.has_room(length) => (Vec::new(), self.budget.force(0)),
+            None if self.budget.has_room(length) && HEADROOM.fits(length) => {
+                (Vec::new(), self.budget.force(0))
+            }
             None => return Err(self.refuse(0)),
         };
         let come = buffer.len().min(length - bytes.len());
@@ -90,7 +104,7 @@ impl Counting {
         let is_all = *skipped == length + 2;
         if is_all {
             *skipped = 0;
-        } else {
+        } else if !HEADROOM.is_tight() {
             buffer.reserve(READ_BYTES.min(*skipped));
         }
         is_all

@@ -6,6 +6,9 @@
 //! and node never deadlock, however large the replies, and beyond that limit the node buffers only
 //! requests. Under `maxmemory` all connections share a bound as well: from half of it on, requests wait behind any unread
 //! reply, and beyond all of it a connection is closed whose waiting requests exceed a megabyte.
+//!
+//! Small buffers are not counted, and add up over thousands of connections. So in a crowd, and while the
+//! [headroom](HEADROOM) is tight, a connection keeps none between its batches. When that is exhausted a client that takes no replies is closed.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -16,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Connection, End, FLUSH_BYTES};
 use crate::base::budget::Share;
+use crate::base::headroom::HEADROOM;
 use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use crate::commands::Session;
 use crate::config::OutputLimit;
@@ -30,6 +34,8 @@ use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 
 /// Bytes that a read makes room for.
 const READ_BYTES: usize = 16 * 1024;
+/// Bytes that a read makes room for while buffers are to be small.
+const FEW_BYTES: usize = 2 * 1024;
 /// Bytes of replies that a client may leave unread while its requests are run on, if no limit is set.
 const MOST_UNREAD: usize = 16 << 20;
 /// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
@@ -101,19 +107,21 @@ impl Connection {
             return Err(End::Gone);
         }
         self.count_buffers()?;
-        if self.input.capacity() - self.input.len() < READ_BYTES {
+        let room = self.release_buffers();
+        if self.input.capacity() - self.input.len() < room {
             // What waits may have to be moved for that: it is not moved again before as much has come.
-            self.input.reserve(READ_BYTES.max(self.input.len()));
+            self.input.reserve(room.max(self.input.len()));
         }
         let Exchange { unsent, at_end, .. } = &mut self.exchange;
         let read = if unsent.is_empty() {
             stream.read_buf(&mut self.input).await
         } else {
             let (mut reader, mut writer) = tokio::io::split(stream);
+            let is_exhausted = HEADROOM.is_exhausted();
             tokio::select! {
                 sent = writer.write_buf(unsent) => return self.note_sent(sent),
-                read = reader.read_buf(&mut self.input), if !*at_end => read,
-                () = sleep(LOOK) => return self.check_limit(),
+                read = reader.read_buf(&mut self.input), if !*at_end && !is_exhausted => read,
+                () = sleep(LOOK) => return self.check_stalled(is_exhausted),
             }
         };
         match read.map_err(|_| End::Gone)? {
@@ -134,6 +142,35 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    /// Frees the buffers that are empty if they are to be small; answers the bytes that a read is to make room for.
+    fn release_buffers(&mut self) -> usize {
+        if !self.server.clients.must_be_frugal() {
+            return READ_BYTES;
+        }
+        let buffers = [&mut self.input, &mut self.output, &mut self.exchange.unsent];
+        for buffer in buffers.into_iter().filter(|buffer| buffer.is_empty()) {
+            *buffer = BytesMut::new();
+        }
+        self.ahead.shrink_to_fit();
+        FEW_BYTES
+    }
+
+    /// The client has taken no replies for a while. That ends it if no memory was free before, nor is now.
+    fn check_stalled(&mut self, was_exhausted: bool) -> Result<(), End> {
+        if was_exhausted && HEADROOM.is_exhausted() {
+            return Err(self.close_for_memory());
+        }
+        self.check_limit()
+    }
+
+    fn close_for_memory(&self) -> End {
+        let Session { id, addr, .. } = &self.session;
+        tracing::info!(
+            "Client id={id} addr={addr} closed: clients buffer more than maxmemory allows."
+        );
+        End::Gone
     }
 
     /// Ends the connection if its buffers have grown beyond what all together may take.
@@ -157,11 +194,7 @@ impl Connection {
         // Its replies stop by themselves, so only requests that go on coming are a reason.
         if bytes > before && self.input.len() > 4 * FLUSH_BYTES + READ_BYTES && !all.has_room(bytes)
         {
-            let Session { id, addr, .. } = &self.session;
-            tracing::info!(
-                "Client id={id} addr={addr} closed: clients buffer more than maxmemory allows."
-            );
-            return Err(End::Gone);
+            return Err(self.close_for_memory());
         }
         self.exchange.counted = Some(all.force(bytes));
         Ok(())
@@ -172,6 +205,7 @@ impl Connection {
         let (limit, unread) = (self.limit(), self.exchange.unsent.len());
         limit.hard == 0 && limit.soft == 0 && unread > MOST_UNREAD
             || unread > COUNTED_BYTES && self.server.clients.buffers.is_half_used()
+            || unread > 0 && self.server.clients.must_be_frugal()
     }
 
     fn note_sent(&mut self, sent: std::io::Result<usize>) -> Result<(), End> {
@@ -179,7 +213,7 @@ impl Connection {
         let unsent = &mut self.exchange.unsent;
         if unsent.is_empty() {
             self.client.state.lock().output = 0;
-            if unsent.capacity() > FLUSH_BYTES * 2 {
+            if unsent.capacity() > kept_bytes() {
                 *unsent = BytesMut::new();
             }
         }
@@ -192,7 +226,9 @@ impl Connection {
         node: &Node,
         stream: &mut Stream,
     ) -> Result<(), End> {
+        let waited = self.waiting.len();
         self.drain().await;
+        self.turn.end(waited, self.output.len());
         let mut ended = Ok(());
         if let Some((ticket, at)) = self.commit.take()
             && let Err(error) = self.server.committed(node, ticket).await
@@ -320,7 +356,7 @@ impl Connection {
         let mut state = self.client.state.lock();
         state.output = self.exchange.unsent.len();
         state.output_peak = state.output_peak.max(size.max(state.output));
-        if self.output.capacity() > FLUSH_BYTES * 2 {
+        if self.output.capacity() > kept_bytes() {
             self.output = BytesMut::new();
         }
     }
@@ -342,6 +378,15 @@ impl Connection {
             drop(stream.shutdown().await);
         }
         Ok(())
+    }
+}
+
+/// The largest empty buffer that a connection keeps. An idle one would never notice that memory has become tight.
+fn kept_bytes() -> usize {
+    if HEADROOM.is_limited() {
+        COUNTED_BYTES
+    } else {
+        FLUSH_BYTES * 2
     }
 }
 

@@ -2,6 +2,7 @@
 //! time, as the client takes it.
 
 use super::Connection;
+use crate::base::headroom::HEADROOM;
 use crate::replication::MANY_ARGUMENTS;
 use crate::resp::{Long, Reply, ReplyShape, encode};
 
@@ -19,6 +20,11 @@ impl Connection {
             Reply::Array(items) if self.has_large(&items) => {
                 ReplyShape::Array.put_head(items.len() as u64, protocol, &mut self.output);
                 items.into_iter().for_each(|item| self.put_one(item));
+            }
+            Reply::Array(items) if lacks_room(&items) => {
+                let count = items.len() as u64;
+                let long = Long::new(ReplyShape::Array, count, items.into_iter());
+                self.put_one(Reply::Long(long));
             }
             reply => encode(&reply, protocol, &mut self.output),
         }
@@ -52,4 +58,13 @@ impl Connection {
             _ => false,
         })
     }
+}
+
+/// Whether a copy of these items does not fit, and they can leave in parts. They may share their bytes with the row cache.
+fn lacks_room(items: &[Reply]) -> bool {
+    HEADROOM.is_limited()
+        && HEADROOM
+            .check(2 * items.iter().map(Reply::weight).sum::<usize>())
+            .is_err()
+        && !items.iter().any(Reply::is_error)
 }

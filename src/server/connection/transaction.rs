@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{BoxFuture, join_all};
 
 use super::{Called, Connection, Running};
+use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
@@ -38,6 +39,8 @@ const SIDE_BY_SIDE: usize = 1000;
 
 /// Bytes that a queued command takes beside its arguments.
 const QUEUED_BYTES: u64 = 64;
+/// Bytes that `EXEC` takes for a command, beside a copy of its arguments.
+const EXECUTED_BYTES: usize = 512;
 
 /// A command that waits for EXEC.
 #[derive(Clone)]
@@ -179,6 +182,11 @@ impl Connection {
             multi.bytes = multi.bytes.saturating_add(bytes + QUEUED_BYTES);
             // The queue has the bound of an incomplete request: beyond it the connection closes.
             self.session.closing |= multi.bytes > most;
+            let needed = multi.bytes as usize + self.queue.len() * EXECUTED_BYTES;
+            if let Err(refused) = HEADROOM.check(needed) {
+                self.queue = Vec::new();
+                return self.refuse(refused.into(), began);
+            }
         }
         self.queue.push(Queued {
             spec,

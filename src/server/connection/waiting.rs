@@ -124,6 +124,7 @@ impl Connection {
                 held,
                 trace: None,
             },
+            began,
         );
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tikv_jemalloc_ctl::{Access, AsName, arenas, epoch, stats};
@@ -111,11 +112,12 @@ fn group_memory(root: &Path, groups: &str) -> Option<u64> {
 
 /// Bytes of this process that are in memory.
 pub fn resident() -> u64 {
+    static PAGE: LazyLock<u64> = LazyLock::new(|| auxiliary(AT_PAGESZ, 4096));
     let pages = text("/proc/self/statm")
         .split_whitespace()
         .nth(1)
         .map(number);
-    pages.unwrap_or_default() * auxiliary(AT_PAGESZ, 4096)
+    pages.unwrap_or_default() * *PAGE
 }
 
 /// Kernel, release and architecture: `Linux 6.1.0 x86_64`.

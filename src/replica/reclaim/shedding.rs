@@ -1,0 +1,126 @@
+//! Keeping the regions' indexes within bounds, and finding in the store again what they have let go.
+//!
+//! All of them are derived from rows, so shedding costs time and loses nothing. It waits for no lock: a busy region
+//! has its turn the next time.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::expiry_index::{DEADLINE_BYTES, end_of};
+use crate::base::id::Region;
+use crate::model::{Fault, RowKey};
+use crate::replica::Replica;
+use crate::replica::region::{leaf_of, tokens_of_leaf};
+use crate::ring::slot::Token;
+
+/// The expiry indexes may take this part of the row cache's share, beside it.
+const ONE_IN: u64 = 8;
+/// Keys that one turn of the reaper reads in a region, in search of spilled deadlines.
+const VISITED_KEYS: usize = if cfg!(test) { 3 } else { 8_192 };
+/// Keys with range tombstones that a region lists after it has shed them, and that it finds again at a time.
+const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
+
+impl Replica {
+    /// Spills deadlines if all regions together have more than suits a row cache of so many bytes.
+    pub fn spill_deadlines(&self, cache_bytes: u64) {
+        let most = usize::try_from(cache_bytes / ONE_IN / DEADLINE_BYTES).unwrap_or(usize::MAX);
+        let entries = |region| Some((region, self.regions.peek(region)?.expiry_index.entries()));
+        let mut regions: Vec<(Region, usize)> = self.regions().filter_map(entries).collect();
+        // From the smallest on, each keeps up to an equal part of what those before have left.
+        regions.sort_by_key(|(_, entries)| *entries);
+        let mut left = most;
+        for (at, &(region, entries)) in regions.iter().enumerate() {
+            let kept = entries.min(left / (regions.len() - at));
+            left -= kept;
+            if kept < entries
+                && let Some(mut state) = self.regions.peek(region)
+            {
+                let leaf = |token| leaf_of(self.partitions, token);
+                state.expiry_index.spill(kept, leaf);
+            }
+        }
+    }
+
+    /// The tokens of about `limit` keys that have ended, in leaves whose spilled deadlines are due.
+    pub(super) fn due_among_spilled(
+        &self,
+        region: Region,
+        now: u64,
+        limit: usize,
+    ) -> Result<BTreeSet<Token>, Fault> {
+        let state = self.regions.existing(region);
+        let leaves = state.map(|state| state.expiry_index.due_leaves(now));
+        let (mut due, mut visited) = (BTreeSet::new(), 0);
+        let is_enough = |due: &BTreeSet<_>, visited| due.len() >= limit || visited >= VISITED_KEYS;
+        for leaf in leaves.unwrap_or_default() {
+            if is_enough(&due, visited) {
+                break;
+            }
+            let from = self.regions.lock(region).expiry_index.begin_visit(leaf);
+            // What was spilled until now must be found in the store.
+            self.committer.commit_pending();
+            let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf);
+            let (mut earliest, mut last, mut next) = (u64::MAX, None, None);
+            self.walk(region, first.max(from), end, |token, _, cell| {
+                if last.replace(token) != Some(token) && is_enough(&due, visited) {
+                    next = Some(token.raw());
+                    return ControlFlow::Break(());
+                }
+                let end = end_of(cell).unwrap_or(u64::MAX);
+                // Also of a key that is due: reaping it may fail.
+                earliest = earliest.min(end);
+                due.extend((end < now).then_some(token));
+                visited += 1;
+                ControlFlow::Continue(())
+            })?;
+            let mut state = self.regions.lock(region);
+            state.expiry_index.end_visit(leaf, earliest, next);
+        }
+        Ok(due)
+    }
+
+    /// Lets go of what regions remember about their collections: for when the row cache has nothing left to give.
+    pub fn shed(&self) {
+        for mut state in self
+            .regions()
+            .filter_map(|region| self.regions.peek(region))
+        {
+            state.queue_ends.take();
+            // The last one may be being counted.
+            state.ranks.get_mut().keep(1);
+            while state.ended.len() > LISTED.0 {
+                state.ended.pop_last();
+                state.has_unlisted = true;
+            }
+        }
+    }
+
+    /// Lists more keys with range tombstones in one region that has shed some and is done with the others. Blocks.
+    pub fn relist(&self) -> Result<(), Fault> {
+        let is_next = |region: &Region| {
+            let state = self.regions.peek(*region);
+            state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))
+        };
+        let Some(region) = self.regions().find(is_next) else {
+            return Ok(());
+        };
+        self.committer.commit_pending();
+        let mut found: Vec<Bytes> = Vec::new();
+        let walked = self.walk(region, 0, u64::MAX, |_, key, cell| {
+            found.extend(cell.is_ended().then(|| RowKey::head(region.db, &key)));
+            if found.len() < LISTED.1 {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+        let mut state = self.regions.lock(region);
+        state.has_unlisted |= walked.is_err() || found.len() >= LISTED.1;
+        // Copies, since a row key may be a piece of a larger block.
+        let found = found.iter().map(|row| Bytes::copy_from_slice(row));
+        state.ended.extend(found);
+        walked
+    }
+}

@@ -1,0 +1,64 @@
+//! The measures by which the [headroom](crate::base::headroom) goes: cheap enough to be asked for every batch of requests.
+
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
+
+use super::observe::system;
+use crate::base::headroom::{HEADROOM, MemoryGauge};
+
+/// Those of this process.
+pub(super) const GAUGE: MemoryGauge = MemoryGauge {
+    resident,
+    taken_by_thread,
+};
+
+/// How fast the process may grow, in bytes per microsecond: a reading holds until half of what was free could be gone.
+const GROWTH: u64 = 4_096;
+/// The shortest and the longest time for which a reading holds, in microseconds. One takes about ten.
+const HOLDS: (u64, u64) = (500, 20_000);
+/// The time between two purges, in microseconds. Pages that were purged have to be faulted in again.
+const PURGE_PAUSE: u64 = 20_000;
+
+static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+static RESIDENT: AtomicU64 = AtomicU64::new(0);
+/// In microseconds since [`BEGAN`].
+static NEXT_READING: AtomicU64 = AtomicU64::new(0);
+static NEXT_PURGE: AtomicU64 = AtomicU64::new(0);
+
+fn resident(enough: usize) -> usize {
+    let now = BEGAN.elapsed().as_micros() as u64;
+    if now >= NEXT_READING.load(Ordering::Relaxed) {
+        read(now);
+    }
+    let is_next = |next: u64| (now >= next).then_some(now + PURGE_PAUSE);
+    if RESIDENT.load(Ordering::Relaxed) > enough as u64
+        && NEXT_PURGE
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_next)
+            .is_ok()
+    {
+        system::purge();
+        read(now);
+    }
+    RESIDENT.load(Ordering::Relaxed) as usize
+}
+
+fn read(now: u64) {
+    let resident = system::resident();
+    let free = (HEADROOM.limit() as u64).saturating_sub(resident);
+    RESIDENT.store(resident, Ordering::Relaxed);
+    let holds = (free / 2 / GROWTH).clamp(HOLDS.0, HOLDS.1);
+    NEXT_READING.store(now + holds, Ordering::Relaxed);
+}
+
+fn taken_by_thread() -> u64 {
+    thread_local! {
+        static COUNTERS: Option<(ThreadLocal<u64>, ThreadLocal<u64>)> = allocatedp::read().ok().zip(deallocatedp::read().ok());
+    }
+    let taken = |(allocated, freed): (ThreadLocal<u64>, ThreadLocal<u64>)| {
+        allocated.get().wrapping_sub(freed.get())
+    };
+    COUNTERS.with(|counters| counters.map_or(0, taken))
+}
