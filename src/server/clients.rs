@@ -18,8 +18,8 @@ use crate::replication::turnstile::Turnstile;
 
 /// Bytes of `maxmemory` for each client from which on they are a crowd: eight times the buffers that a busy one keeps.
 const CROWDED_BYTES: usize = 512 << 10;
-/// Bytes of `maxmemory` that each client needs: four times what an idle one takes.
-const LEAST_BYTES: usize = 32 << 10;
+/// Bytes of `maxmemory` that each client needs: six times what one takes that waits for its turn.
+const LEAST_BYTES: usize = 48 << 10;
 /// So many are let in although no memory is free: an operator has to get through.
 const ALWAYS_ADMITTED: usize = 128;
 

@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Transfers, Turn};
 use crate::base::budget::Share;
+use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region};
 use crate::causality::cell::texts_of;
 use crate::causality::text::{LargeText, Loan};
@@ -151,6 +152,9 @@ impl Transfers {
         while let Some(part) = parts.next().await {
             if loan.len - message.len() > ahead {
                 asked_ms = self.core.env.uptime_ms();
+            }
+            if may_be_refused && HEADROOM.is_exhausted() {
+                return Err(Fault::NoMemory.into());
             }
             message.extend_from_slice(&part?);
             yield_now().await;

@@ -280,6 +280,11 @@ impl Connection {
         }
         self.note_output(size);
         self.count_buffers()?;
+        // Thousands more could stall in the second that a single client is given.
+        if self.exchange.unsent() > 0 && self.server.clients.is_crowded() && HEADROOM.is_exhausted()
+        {
+            return Err(self.close_for_memory());
+        }
         while !self.exchange.unsent.is_empty() && self.has_too_much_unread() {
             self.go_on(stream).await?;
         }

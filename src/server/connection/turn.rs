@@ -81,7 +81,9 @@ impl Connection {
         stream: &mut Stream,
     ) -> Result<(), End> {
         let (server, bytes) = (self.server.clone(), self.batch_bytes());
-        let (clients, batch) = (&server.clients, self.serve_batch(node, stream));
+        // Boxed when it begins: thousands may wait here.
+        let batch = async { Box::pin(self.serve_batch(node, stream)).await };
+        let clients = &server.clients;
         if bytes >= STEP {
             clients.large_batches.pass_bytes(bytes, batch).await
         } else {
