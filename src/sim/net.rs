@@ -297,7 +297,7 @@ impl Net {
         };
         let sender = state.hosts.get(&from.0).and_then(|host| host.up.as_ref());
         let features = sender.map_or(FEATURES, |(node, _)| {
-            features(node, from.0) & features(node, to)
+            own_features(node) & features(node, to)
         });
         if let Some((node, _)) = sender {
             show_delta(&self.oracle, self.now_ms(), node, request);
@@ -571,17 +571,17 @@ fn features(node: &Node, of: NodeId) -> u64 {
         .map_or(0, |standing| standing.member.features)
 }
 
+/// What a node's own program can do. A removed node does not find itself among the members, but still has all features.
+fn own_features(node: &Node) -> u64 {
+    let view = node.coordinator.view.load();
+    let own = view.nodes.get(&node.me);
+    own.map_or(FEATURES, |standing| standing.member.features)
+}
+
 /// Whether a request came in as many bytes as a program that can do what this node's can would have read, or as one is sent
 /// that can do nothing of it.
 fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
-    // A removed node does not find itself among the members, but still has all features.
-    let own = node
-        .coordinator
-        .view
-        .load()
-        .nodes
-        .get(&node.me)
-        .map_or(FEATURES, |standing| standing.member.features);
+    let own = own_features(node);
     let is_as_for = |features| {
         let mut expected = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut expected, 0, |out| request.put(features, out));
