@@ -367,7 +367,11 @@ impl Source {
     }
 
     /// A member that may only be cut off is removed, if enough others stay: it lives on for a while, and takes writes.
+    /// Not where reads are checked that ask one replica: it would answer them alone, which is a documented limit.
     pub(super) fn forsake(&mut self, at: usize) {
+        if self.world.config.options.read_quorum == 1 && self.world.config.quorums_meet() {
+            return;
+        }
         let others = self
             .world
             .staying()
