@@ -26,6 +26,7 @@ const ALWAYS_ADMITTED: usize = 128;
 /// All connections of a node.
 pub struct Clients {
     entries: DashMap<u64, Arc<Client>>,
+    /// Of the entries. Every batch asks for it under `maxmemory`, and the map would lock all its shards to answer.
     count: AtomicUsize,
     last: AtomicU64,
     /// Under `maxmemory`, batches with many bytes pass here.

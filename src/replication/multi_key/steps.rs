@@ -616,7 +616,7 @@ impl Coordinator {
     }
 }
 
-/// What keys hold as rows for a view.
+/// What keys hold as rows for a view, and the memory that is claimed for what is made of them.
 struct Gathered(BTreeMap<Bytes, Arc<Cell>>, Growth);
 
 impl Default for Gathered {

@@ -35,7 +35,7 @@ use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 /// Bytes that a read makes room for.
 const READ_BYTES: usize = 16 * 1024;
 /// Bytes that a read makes room for while buffers are to be small.
-const FEW_BYTES: usize = 2 * 1024;
+const FRUGAL_READ_BYTES: usize = 2 * 1024;
 /// Bytes of replies that a client may leave unread while its requests are run on, if no limit is set.
 const MOST_UNREAD: usize = 16 << 20;
 /// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
@@ -154,7 +154,7 @@ impl Connection {
             *buffer = BytesMut::new();
         }
         self.ahead.shrink_to_fit();
-        FEW_BYTES
+        FRUGAL_READ_BYTES
     }
 
     /// The client has taken no replies for a while. That ends it if no memory was free before, nor is now.

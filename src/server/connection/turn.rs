@@ -18,7 +18,7 @@ const REQUESTS: usize = 1_000;
 /// Replies that may wait in the first turn of a connection, and at most in that of a later batch.
 const FIRST_WAITING: (usize, usize) = (4, 32);
 /// Bytes of replies that end a turn while buffers are to be small.
-const FEW_BYTES: usize = 16 * 1024;
+const FRUGAL_FLUSH_BYTES: usize = 16 * 1024;
 
 /// The bounds of a connection's turn, and how far it is.
 pub(super) struct PipelineTurn {
@@ -65,7 +65,7 @@ impl Connection {
         self.turn.served == REQUESTS
             || self.waiting.len() >= self.turn.most_waiting
             || self.output.len() >= FLUSH_BYTES
-            || self.output.len() >= FEW_BYTES && self.server.clients.must_be_frugal()
+            || self.output.len() >= FRUGAL_FLUSH_BYTES && self.server.clients.must_be_frugal()
     }
 
     /// Whether the batch has to pass a turnstile.
