@@ -15,6 +15,9 @@ pub const NO_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemo
 
 /// Smaller things are not counted: the bounds of their queues keep them few enough.
 pub const COUNTED_FROM: usize = 1 << 20;
+/// What a changed row takes on its way to the store and the peers, beside its payload: a version, the row and its place in
+/// a delta. Each small argument of a command may become one.
+pub const CHANGED_ROW_BYTES: usize = 768;
 
 /// The bytes in flight on one node, and how many there may be.
 #[derive(Debug)]

@@ -17,6 +17,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use crate::base::budget::CHANGED_ROW_BYTES;
 use crate::base::headroom::{Growth, HEADROOM, NoHeadroom};
 use crate::base::id::{Partition, Region};
 use crate::model::{Fault, KeySet};
@@ -25,8 +26,6 @@ use crate::model::{Fault, KeySet};
 pub const ROW_BYTES: usize = 1_024;
 /// Work on fewer rows is never refused for memory.
 const MEASURED_ROWS: usize = 32;
-/// What a changed row takes on its way from the draft to the store and the peers, beside its payload.
-const COMMITTED_ROW_BYTES: usize = 768;
 /// How soon a waiter looks again whether it has another reason to go on.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -193,7 +192,7 @@ impl Effort {
     /// Claims the memory for the commit of so many rows. Fails if the work is to stop.
     #[inline]
     pub fn prepare_commit(&self, rows: usize) -> Result<(), Fault> {
-        self.grow(|growth| growth.claim(rows.saturating_mul(COMMITTED_ROW_BYTES)))
+        self.grow(|growth| growth.claim(rows.saturating_mul(CHANGED_ROW_BYTES)))
     }
 
     /// From here on the work changes rows, and nothing stops it.

@@ -8,11 +8,9 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::ProtocolError;
-use crate::base::budget::{Budget, COUNTED_FROM, Share};
+use crate::base::budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, Share};
 use crate::base::headroom::HEADROOM;
 
-/// What a command makes of each small argument while it runs, in bytes: a version, a row and its place in a delta.
-const ELEMENT_BYTES: usize = 768;
 /// A request of which so much has come may take the last of the headroom: its share keeps such ones few.
 const FAR_BYTES: usize = 4 << 20;
 /// Bytes of a large argument that are read at once.
@@ -44,7 +42,7 @@ impl Counting {
     /// Counts a small argument that has come.
     #[inline]
     pub fn count(&mut self, length: usize) -> Result<(), ProtocolError> {
-        self.cost = self.cost.saturating_add(length + ELEMENT_BYTES);
+        self.cost = self.cost.saturating_add(length + CHANGED_ROW_BYTES);
         let uncounted = self.cost - self.share.as_ref().map_or(0, Share::bytes);
         if uncounted < COUNTED_FROM {
             return Ok(());
