@@ -170,8 +170,18 @@ impl SimClient {
         let first = self.rng.below(self.world.len() as u64) as usize;
         // A node that is down refuses the connection; clients go on to the next.
         let tried = (0..self.world.len()).map(|step| (first + step) % self.world.len());
-        let serves = |at: &usize| self.world.serves(*at);
-        tried.into_iter().find(serves).unwrap_or(first)
+        let mut tried = tried.filter(|at| !self.may_read_stale(*at)).peekable();
+        let first = tried.peek().copied().unwrap_or(first);
+        tried.find(|at| self.world.serves(*at)).unwrap_or(first)
+    }
+
+    /// With R = 1 a node that was removed while cut off answers alone, which is a documented limit. So clients whose reads
+    /// are checked keep away from it; the others go on writing there.
+    fn may_read_stale(&self, at: usize) -> bool {
+        let config = &self.world.config;
+        config.options.read_quorum == 1
+            && config.reads_meet(self.number)
+            && self.world.forsaken.lock().contains(&at)
     }
 
     pub(super) async fn ask(&mut self, db: Db, args: &[&[u8]]) -> Told {

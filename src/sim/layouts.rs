@@ -367,11 +367,7 @@ impl Source {
     }
 
     /// A member that may only be cut off is removed, if enough others stay: it lives on for a while, and takes writes.
-    /// Not where reads are checked that ask one replica: it would answer them alone, which is a documented limit.
     pub(super) fn forsake(&mut self, at: usize) {
-        if self.world.config.options.read_quorum == 1 && self.world.config.quorums_meet() {
-            return;
-        }
         let others = self
             .world
             .staying()
@@ -383,6 +379,9 @@ impl Source {
                 "removal of one that is silent",
                 &Wish::Remove(self.world.id(at)),
             );
+            if self.world.is_removed(at) {
+                self.world.forsaken.lock().insert(at);
+            }
         }
     }
 

@@ -47,6 +47,8 @@ pub struct World {
     plant: Option<Plant>,
     /// What nodes forgot and have not got back.
     pub(super) losses: Mutex<Losses>,
+    /// Machines whose nodes were removed while they may still run.
+    pub(super) forsaken: Mutex<BTreeSet<usize>>,
     /// Faults that happened, by kind.
     faults: Mutex<BTreeMap<&'static str, u64>>,
     /// Faults that happened and those that are not to.
@@ -136,6 +138,7 @@ impl World {
             rng: Mutex::new(rng),
             plant,
             losses: Mutex::default(),
+            forsaken: Mutex::default(),
             faults: Mutex::default(),
             named: Mutex::default(),
             delivery,
