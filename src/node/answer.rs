@@ -203,11 +203,11 @@ impl Node {
                 }
                 .boxed()
             }
-            Request::Clear { regions, .. } => {
+            Request::Clear { regions, until_ms } => {
                 let coordinator = self.coordinator.clone();
                 async move {
                     coordinator
-                        .clear_here(&regions)
+                        .clear_here(&regions, until_ms)
                         .await
                         .map_or_else(Response::Refused, |()| Response::Done)
                 }

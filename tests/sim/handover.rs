@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redynamo::base::id::{Db, Partition};
+use redynamo::base::id::{Db, Partition, Region};
 use redynamo::node::Wish;
 use redynamo::resp::Reply;
 use redynamo::sim::World;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::ranked::STRICT;
-use super::scenarios::{config, started};
+use super::scenarios::{config, send, started};
 use super::simulate;
 
 const HANDOVERS: usize = 4;
@@ -77,4 +77,30 @@ fn no_write_is_doubted_because_its_partition_changes_hands() {
         (errors.len(), errors.into_iter().next())
     });
     assert!(errors.iter().all(|(count, _)| *count == 0), "{errors:?}");
+}
+
+/// Each claim of the former coordinator would depose the writes of the new one.
+#[test]
+fn a_flush_that_reaches_a_former_coordinator_is_passed_on_and_deposes_nobody() {
+    simulate(async {
+        let world = started(config(4, 3, 1), 0).await;
+        let (db, partition) = (Db(0), Partition(0));
+        hand_over(world.clone()).await;
+        assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+        let coordinator = world.owners(partition)[0];
+        let term = || {
+            let (node, _) = world.node(coordinator).unwrap();
+            node.replica().terms().latest(partition)
+        };
+        let before = term();
+        for &other in &world.owners(partition)[1..] {
+            assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+            let other = world.node(other).unwrap().0.coordinator.clone();
+            let cleared = other.clear_here(&[Region { db, partition }], None).await;
+            assert_eq!(cleared, Ok(()));
+            assert_eq!(send(&world, 0, "GET k").await, Reply::Nil);
+            assert_eq!(term(), before);
+        }
+        world.end();
+    });
 }

@@ -1,5 +1,6 @@
-//! Commands whose keys lie in several regions: scattered over them, run as a sequence of steps, or scanning all.
+//! Commands whose keys lie in several regions: scattered over them, run as a sequence of steps, or scanning or clearing all.
 
+mod clear;
 pub mod element_export;
 mod lists;
 pub mod scan;

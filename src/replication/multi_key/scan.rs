@@ -1,4 +1,4 @@
-//! What is asked of many partitions: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB, FLUSHALL, and where a key lies.
+//! What is asked of many partitions: SCAN, KEYS, DBSIZE, RANDOMKEY, and where a key lies.
 //!
 //! Each partition is answered for by its coordinator. A scan's cursor is a token, so it needs no state anywhere, and a key
 //! that is there throughout is returned.
@@ -9,40 +9,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::base::glob;
 use crate::base::headroom::HEADROOM;
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::cluster::ClusterView;
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::core::spec::ClusterCall;
 use crate::env::blocking;
-use crate::model::{Delta, RowKey};
+use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::write::fan_out::{FanOut, FanOutResult, Under};
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
-use crate::storage::Ticket;
 
 /// Keys that one step of a scan of everything asks for.
 const PAGE: u32 = 10_000;
-
-/// How many timeouts clearing may take: it is acknowledged behind all that was written before, by
-/// every region's owners. A client that empties a database waits for that rather than not know
-/// whether it is empty.
-const CLEARING: u32 = 15;
-
-/// The clear of a region on its way to the replicas, with what it takes to send it again.
-struct Clearing {
-    delta: Delta,
-    under: Under,
-    ticket: Ticket,
-    fan_out: Box<FanOut>,
-}
 
 /// Which partitions a sweep goes over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -419,203 +404,8 @@ impl Coordinator {
         }))
     }
 
-    async fn flush(self: &Arc<Self>, scope: ScanScope, which: Option<Db>) -> Result<Reply, String> {
-        let dbs: Vec<Db> = match which {
-            Some(db) => vec![db],
-            None => (0..self.databases).map(|db| Db(db as u8)).collect(),
-        };
-        let asked = self
-            .by_coordinator(scope, dbs)?
-            .into_iter()
-            .map(|(node, regions)| {
-                let this = self.clone();
-                async move {
-                    if node == this.view.load().me {
-                        return this.clear_here(&regions).await;
-                    }
-                    let until_ms = this.until(node, this.timeout * 5, None);
-                    let request = Request::Clear { regions, until_ms };
-                    match this
-                        .within(
-                            None,
-                            this.timeout * (CLEARING + 5),
-                            this.env.call(node, &request),
-                        )
-                        .await
-                    {
-                        Ok(Ok(Response::Done)) => Ok(()),
-                        Ok(Ok(Response::Refused(why))) => Err(why),
-                        _ => Err(format!("node {node} did not answer: some keys may be left")),
-                    }
-                }
-            });
-        // Some nodes may have cleared their regions although another failed.
-        let done: Result<(), String> = join_all(asked).await.into_iter().collect();
-        Ok(done.map_or_else(|why| Finished::unknown(why).reply, |()| Reply::ok()))
-    }
-
-    /// Clears regions as their coordinator, acknowledged as a write is.
-    pub async fn clear_here(self: &Arc<Self>, regions: &[Region]) -> Result<(), String> {
-        let known: Vec<Region> = regions
-            .iter()
-            .copied()
-            .filter(|region| self.replica.knows(*region))
-            .collect();
-        let deadline = Instant::now() + self.timeout * CLEARING;
-        let _epoch = self.view.load().epoch.clone();
-        let _pinned = self.syncs.pin(&known);
-        let mut left = known;
-        for tried in 0.. {
-            match self.syncs.catch_up(&left, true).await {
-                // It may have taken others for dead for a moment, and have much to pull since.
-                Err(_) if Instant::now() < deadline => {
-                    self.terms.step_back(tried).await;
-                    continue;
-                }
-                caught_up => caught_up?,
-            }
-            left = self.clear_once(&left, deadline).await?;
-            if left.is_empty() {
-                break;
-            }
-            // Another coordinator took over meanwhile, and may have written what this node had not
-            // seen.
-            if Instant::now() < deadline {
-                self.terms.step_back(tried).await
-            } else {
-                return Err("another node coordinates these keys as well".into());
-            }
-        }
-        // A client that waits in a group that is gone is told so.
-        self.waiters.mend_queues().await;
-        Ok(())
-    }
-
-    /// Clears regions that this node has caught up with; answers those of which it was deposed meanwhile.
-    async fn clear_once(
-        self: &Arc<Self>,
-        regions: &[Region],
-        deadline: Instant,
-    ) -> Result<Vec<Region>, String> {
-        let mut clearing = Vec::new();
-        let mut empty = Vec::new();
-        let mut deposed = Vec::new();
-        for region in regions {
-            let view = self.view.load();
-            let strict = self.quorums.is_strict(region.db);
-            let replica_slots = view.replica_slots(*region);
-            let term = self
-                .terms
-                .held(region.partition)
-                .map(|granted_term| granted_term.term);
-            if strict && term.is_none() {
-                deposed.push(*region);
-                continue;
-            }
-            let under = Under {
-                term,
-                stand_ins_look: false,
-                exact: false,
-            };
-            let tell = |delta: Delta| {
-                let fan_out = self.replicate_to_slots(&replica_slots, delta.clone(), under, false);
-                (delta, fan_out)
-            };
-            let cleared = self
-                .replica
-                .clear(*region, tell)
-                .map_err(|fault| fault.to_string())?;
-            match cleared {
-                Some((ticket, (delta, mut fan_out))) => {
-                    fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
-                    clearing.push(Clearing {
-                        delta,
-                        under,
-                        ticket,
-                        fan_out,
-                    });
-                }
-                None => empty.extend(term.filter(|_| strict).map(|term| (*region, term))),
-            }
-        }
-        deposed.extend(self.not_surely_empty(&empty).await);
-        deposed.extend(self.await_clears(clearing, deadline).await?);
-        Ok(deposed)
-    }
-
-    /// Waits until enough replicas have each clear; answers the regions of which this node was deposed.
-    ///
-    /// A peer that stalls under load loses its link, and with it the answers. So for one timeout after the first failure the
-    /// same clears are sent again, which hides nothing that was written since.
-    async fn await_clears(
-        self: &Arc<Self>,
-        mut clearing: Vec<Clearing>,
-        deadline: Instant,
-    ) -> Result<Vec<Region>, String> {
-        let mut deposed = Vec::new();
-        let mut give_up_at = None;
-        let mut tried = 0u32;
-        loop {
-            let mut short = Vec::new();
-            for mut one in clearing {
-                let region = one.delta.region;
-                let need = self
-                    .quorums
-                    .write_all(region.db, self.view.load().ring.owner_count(region));
-                match one.fan_out.await_acks(self, need, deadline).await {
-                    FanOutResult::Enough => self.finish_fan_out(one.fan_out),
-                    FanOutResult::Doubted => {
-                        one.fan_out
-                            .deposed()
-                            .into_iter()
-                            .for_each(|term| self.terms.adopt(region.partition, term));
-                        deposed.push(region);
-                    }
-                    FanOutResult::Short => {
-                        let now = Instant::now();
-                        if now >= *give_up_at.get_or_insert(deadline.min(now + self.timeout)) {
-                            let have = one.fan_out.have(0, need.strict);
-                            return Err(format!(
-                                "{have} of {} replicas cleared {region} in time",
-                                need.replicas
-                            ));
-                        }
-                        short.push(one);
-                    }
-                }
-            }
-            if short.is_empty() {
-                return Ok(deposed);
-            }
-            // Few and long pauses: each round may leave a hint for every region.
-            sleep(self.timeout / 16 * (1 << tried.min(3))).await;
-            tried += 1;
-            for one in &mut short {
-                let replica_slots = self.view.load().replica_slots(one.delta.region);
-                one.fan_out =
-                    self.replicate_to_slots(&replica_slots, one.delta.clone(), one.under, false);
-                one.fan_out
-                    .commit_here(self.replica_slot_here(&replica_slots), one.ticket);
-            }
-            clearing = short;
-        }
-    }
-
-    /// Of the regions that are empty here, those whose term the other owners do not confirm. A
-    /// later coordinator may have written rows to them that this node lacks.
-    async fn not_surely_empty(&self, empty: &[(Region, Term)]) -> Vec<Region> {
-        let held = |(region, term): &(Region, Term)| {
-            let others = self
-                .terms
-                .others_to_hear(*region, self.quorums.write_of(region.db).into());
-            (*region, *term, others)
-        };
-        let held: Vec<_> = empty.iter().map(held).collect();
-        self.terms.outlived(&held).await
-    }
-
     /// The regions of some databases, grouped by coordinator.
-    fn by_coordinator(
+    pub(super) fn by_coordinator(
         &self,
         scope: ScanScope,
         dbs: impl IntoIterator<Item = Db>,

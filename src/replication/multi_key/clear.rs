@@ -1,0 +1,288 @@
+//! FLUSHDB and FLUSHALL: each region is cleared by its coordinator, and acknowledged as a write is.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::{Instant, sleep};
+
+use super::scan::ScanScope;
+use crate::base::id::{Db, NodeId, Region, Term};
+use crate::model::Delta;
+use crate::peer::{Request, Response};
+use crate::replication::write::fan_out::{FanOut, FanOutResult, Under};
+use crate::replication::{Coordinator, Finished};
+use crate::resp::Reply;
+use crate::storage::Ticket;
+
+/// Within how many timeouts of the command a node must begin to clear.
+const BEGINNING: u32 = 5;
+
+/// How many timeouts clearing may take: it is acknowledged behind all that was written before, by
+/// every region's owners. A client that empties a database waits for that rather than not know
+/// whether it is empty.
+const CLEARING: u32 = 15;
+
+/// The clear of a region on its way to the replicas, with what it takes to send it again.
+struct Clearing {
+    delta: Delta,
+    under: Under,
+    ticket: Ticket,
+    fan_out: Box<FanOut>,
+}
+
+/// The answer of a node that was asked to clear.
+type ClearAnswer = BoxFuture<'static, Result<(), String>>;
+
+impl Coordinator {
+    pub(super) async fn flush(
+        self: &Arc<Self>,
+        scope: ScanScope,
+        which: Option<Db>,
+    ) -> Result<Reply, String> {
+        let dbs: Vec<Db> = match which {
+            Some(db) => vec![db],
+            None => (0..self.databases).map(|db| Db(db as u8)).collect(),
+        };
+        let asked =
+            self.by_coordinator(scope, dbs)?
+                .into_iter()
+                .map(|(node, regions)| async move {
+                    if node == self.view.load().me {
+                        self.clear_here(&regions, None).await
+                    } else {
+                        self.clear_at(node, regions, None).await
+                    }
+                });
+        // Some nodes may have cleared their regions although another failed.
+        let done: Result<(), String> = join_all(asked).await.into_iter().collect();
+        Ok(done.map_or_else(|why| Finished::unknown(why).reply, |()| Reply::ok()))
+    }
+
+    /// Asks another node to clear regions; the request leaves at once.
+    fn clear_at(
+        self: &Arc<Self>,
+        node: NodeId,
+        regions: Vec<Region>,
+        until_ms: Option<u64>,
+    ) -> ClearAnswer {
+        let until_ms = self.until(node, self.timeout * BEGINNING, until_ms);
+        let call = self.env.call(node, &Request::Clear { regions, until_ms });
+        let this = self.clone();
+        async move {
+            let timeout = this.timeout * (BEGINNING + CLEARING);
+            match this.within(None, timeout, call).await {
+                Ok(Ok(Response::Done)) => Ok(()),
+                Ok(Ok(Response::Refused(why))) => Err(why),
+                _ => Err(format!("node {node} did not answer: some keys may be left")),
+            }
+        }
+        .boxed()
+    }
+
+    /// Clears regions as their coordinator. Until `until_ms` another node may still begin in its place.
+    pub async fn clear_here(
+        self: &Arc<Self>,
+        regions: &[Region],
+        until_ms: Option<u64>,
+    ) -> Result<(), String> {
+        let latest = self.env.uptime_ms() + (self.timeout * BEGINNING).as_millis() as u64;
+        let until_ms = until_ms.unwrap_or(latest);
+        let mut passed_on = Vec::new();
+        let own = self
+            .clear_or_pass_on(regions, until_ms, &mut passed_on)
+            .await;
+        join_all(passed_on).await.into_iter().chain([own]).collect()
+    }
+
+    async fn clear_or_pass_on(
+        self: &Arc<Self>,
+        regions: &[Region],
+        until_ms: u64,
+        passed_on: &mut Vec<ClearAnswer>,
+    ) -> Result<(), String> {
+        let known: Vec<Region> = regions
+            .iter()
+            .copied()
+            .filter(|region| self.replica.knows(*region))
+            .collect();
+        let deadline = Instant::now() + self.timeout * CLEARING;
+        let _epoch = self.view.load().epoch.clone();
+        let _pinned = self.syncs.pin(&known);
+        let mut left = known;
+        for tried in 0.. {
+            passed_on.extend(self.pass_to_successors(&mut left, until_ms));
+            match self.syncs.catch_up(&left, true).await {
+                // It may have taken others for dead for a moment, and have much to pull since.
+                Err(_) if Instant::now() < deadline => {
+                    self.terms.step_back(tried).await;
+                    continue;
+                }
+                caught_up => caught_up?,
+            }
+            left = self.clear_once(&left, deadline).await?;
+            if left.is_empty() {
+                break;
+            }
+            // Another coordinator took over meanwhile, and may have written what this node had not
+            // seen.
+            if Instant::now() < deadline {
+                self.terms.step_back(tried).await
+            } else {
+                return Err("another node coordinates these keys as well".into());
+            }
+        }
+        // A client that waits in a group that is gone is told so.
+        self.waiters.mend_queues().await;
+        Ok(())
+    }
+
+    /// Takes out the regions that another node coordinates by now, and asks that node: each claim of this one would depose
+    /// its writes. Only the holder of the latest term is asked, so that a clear cannot go round in a circle.
+    fn pass_to_successors(
+        self: &Arc<Self>,
+        regions: &mut Vec<Region>,
+        until_ms: u64,
+    ) -> Vec<ClearAnswer> {
+        let view = self.view.load();
+        let has_time = self.env.uptime_ms() + (self.timeout.as_millis() as u64) < until_ms;
+        let mut successors = BTreeMap::<NodeId, Vec<Region>>::new();
+        regions.retain(|region| {
+            let node = self.replica.terms().latest(region.partition).node;
+            let is_passed = has_time
+                && node != view.me
+                && view.coordinator(region.partition) == Some(node)
+                && view.is_live(node);
+            if is_passed {
+                successors.entry(node).or_default().push(*region);
+            }
+            !is_passed
+        });
+        let ask = |(node, regions)| self.clear_at(node, regions, Some(until_ms));
+        successors.into_iter().map(ask).collect()
+    }
+
+    /// Clears regions that this node has caught up with; answers those of which it was deposed meanwhile.
+    async fn clear_once(
+        self: &Arc<Self>,
+        regions: &[Region],
+        deadline: Instant,
+    ) -> Result<Vec<Region>, String> {
+        let mut clearing = Vec::new();
+        let mut empty = Vec::new();
+        let mut deposed = Vec::new();
+        for region in regions {
+            let view = self.view.load();
+            let strict = self.quorums.is_strict(region.db);
+            let replica_slots = view.replica_slots(*region);
+            let term = self
+                .terms
+                .held(region.partition)
+                .map(|granted_term| granted_term.term);
+            if strict && term.is_none() {
+                deposed.push(*region);
+                continue;
+            }
+            let under = Under {
+                term,
+                stand_ins_look: false,
+                exact: false,
+            };
+            let tell = |delta: Delta| {
+                let fan_out = self.replicate_to_slots(&replica_slots, delta.clone(), under, false);
+                (delta, fan_out)
+            };
+            let cleared = self
+                .replica
+                .clear(*region, tell)
+                .map_err(|fault| fault.to_string())?;
+            match cleared {
+                Some((ticket, (delta, mut fan_out))) => {
+                    fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
+                    clearing.push(Clearing {
+                        delta,
+                        under,
+                        ticket,
+                        fan_out,
+                    });
+                }
+                None => empty.extend(term.filter(|_| strict).map(|term| (*region, term))),
+            }
+        }
+        deposed.extend(self.not_surely_empty(&empty).await);
+        deposed.extend(self.await_clears(clearing, deadline).await?);
+        Ok(deposed)
+    }
+
+    /// Waits until enough replicas have each clear; answers the regions of which this node was deposed.
+    ///
+    /// A peer that stalls under load loses its link, and with it the answers. So for one timeout after the first failure the
+    /// same clears are sent again, which hides nothing that was written since.
+    async fn await_clears(
+        self: &Arc<Self>,
+        mut clearing: Vec<Clearing>,
+        deadline: Instant,
+    ) -> Result<Vec<Region>, String> {
+        let mut deposed = Vec::new();
+        let mut give_up_at = None;
+        let mut tried = 0u32;
+        loop {
+            let mut short = Vec::new();
+            for mut one in clearing {
+                let region = one.delta.region;
+                let need = self
+                    .quorums
+                    .write_all(region.db, self.view.load().ring.owner_count(region));
+                match one.fan_out.await_acks(self, need, deadline).await {
+                    FanOutResult::Enough => self.finish_fan_out(one.fan_out),
+                    FanOutResult::Doubted => {
+                        one.fan_out
+                            .deposed()
+                            .into_iter()
+                            .for_each(|term| self.terms.adopt(region.partition, term));
+                        deposed.push(region);
+                    }
+                    FanOutResult::Short => {
+                        let now = Instant::now();
+                        if now >= *give_up_at.get_or_insert(deadline.min(now + self.timeout)) {
+                            let have = one.fan_out.have(0, need.strict);
+                            return Err(format!(
+                                "{have} of {} replicas cleared {region} in time",
+                                need.replicas
+                            ));
+                        }
+                        short.push(one);
+                    }
+                }
+            }
+            if short.is_empty() {
+                return Ok(deposed);
+            }
+            // Few and long pauses: each round may leave a hint for every region.
+            sleep(self.timeout / 16 * (1 << tried.min(3))).await;
+            tried += 1;
+            for one in &mut short {
+                let replica_slots = self.view.load().replica_slots(one.delta.region);
+                one.fan_out =
+                    self.replicate_to_slots(&replica_slots, one.delta.clone(), one.under, false);
+                one.fan_out
+                    .commit_here(self.replica_slot_here(&replica_slots), one.ticket);
+            }
+            clearing = short;
+        }
+    }
+
+    /// Of the regions that are empty here, those whose term the other owners do not confirm. A
+    /// later coordinator may have written rows to them that this node lacks.
+    async fn not_surely_empty(&self, empty: &[(Region, Term)]) -> Vec<Region> {
+        let held = |(region, term): &(Region, Term)| {
+            let others = self
+                .terms
+                .others_to_hear(*region, self.quorums.write_of(region.db).into());
+            (*region, *term, others)
+        };
+        let held: Vec<_> = empty.iter().map(held).collect();
+        self.terms.outlived(&held).await
+    }
+}
