@@ -314,7 +314,7 @@ impl LayoutChanges {
         }
     }
 
-    /// Pulls partitions from all their owners; says whether all of them could be.
+    /// Pulls partitions from all their owners; says whether this node holds all of them now, and did not before.
     async fn pull_to_own(
         self: &Arc<Self>,
         next: &Layout,
@@ -358,13 +358,14 @@ impl LayoutChanges {
                 .filter(whole)
                 .map(|(partition, _)| *partition)
                 .collect();
-            all &= whole.len() == group.len();
-            self.has_pulled(next, &whole);
+            // Where no owner is left nothing above waits, so the loop must not go on unless it gets somewhere.
+            all &= self.note_pulled(next, &whole) && whole.len() == group.len();
         }
         all
     }
 
-    fn has_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) {
+    /// Says whether that is news.
+    fn note_pulled(self: &Arc<Self>, next: &Layout, partitions: &[Partition]) -> bool {
         let news = {
             let mut membership = self.members.lock();
             // Another proposed layout may have won meanwhile.
@@ -383,6 +384,7 @@ impl LayoutChanges {
             self.spread();
             self.core.layout_rung.notify_one();
         }
+        news
     }
 
     /// Stages what an operator wants, and, if told to, has it happen.

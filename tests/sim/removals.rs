@@ -1,8 +1,11 @@
 //! Members that are gone for good can be removed, and lose their places, whatever state the others are in.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::thread;
 use std::time::Duration;
 
+use redynamo::base::id::Partition;
+use redynamo::cluster::Subject;
 use redynamo::node::{Node, Wish};
 use redynamo::resp::Reply;
 use redynamo::sim::World;
@@ -86,4 +89,31 @@ fn a_dead_member_can_be_removed_although_it_is_staged_to_own_everything() {
         assert_eq!(layout.commit(&[]), Err("nobody would own anything".into()));
         world.end();
     });
+}
+
+/// It can never hold what it was to own, and has nobody to wait for. A loop that spins stops simulated time, so that is
+/// watched from another thread.
+#[test]
+fn a_removed_node_that_was_to_pull_from_nobody_does_not_spin() {
+    let scenario = async {
+        let world = started(config(2, 1, 1), 1).await;
+        let owner = world.owners(Partition(0))[0];
+        let removed = node(&world, owner);
+        let mut members = removed.membership();
+        members.wish_replicas(2);
+        members.propose(&[Subject::Replicas]).unwrap();
+        members.remove(removed.me);
+        members.advance(world.id(1 - owner), true);
+        assert_eq!(members.to_pull(removed.me), [(Partition(0), vec![])].into());
+        removed.members.learn(&members);
+        sleep(Duration::from_secs(1)).await;
+        assert!(removed.members.why_dismissed().is_some());
+        world.end();
+    };
+    let (tell, told) = mpsc::channel();
+    thread::spawn(move || {
+        simulate(scenario);
+        tell.send(())
+    });
+    assert_eq!(told.recv_timeout(LONG * 2), Ok(()));
 }
