@@ -19,7 +19,7 @@ const SEEDS_TO_FIND: u64 = 1000;
 /// Seeds that are tried first for bugs that few seeds show. That only saves time: where one no longer does, the others are tried.
 const LIKELY: &[(Plant, u64)] = &[
     (Plant::ClockAfterTrees, 322),
-    (Plant::ClearUnheard, 928),
+    (Plant::ClearUnheard, 977),
     (Plant::WipeUnnoticed, 378),
     (Plant::AmnesiaIgnored, 942),
     (Plant::LayoutUnheard, 202),
