@@ -1,5 +1,6 @@
 //! Accepting clients: limits, protected mode, and sockets set as Redis sets them; and sending them away.
 
+use std::collections::VecDeque;
 use std::io::{ErrorKind, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Server;
 use super::starting::LOADING;
@@ -46,33 +47,56 @@ impl ClientPort {
     }
 }
 
+/// A client that was accepted, and is neither let in nor turned away yet.
+struct Newcomer {
+    stream: TcpStream,
+    peer: SocketAddr,
+    /// Until when it waits for another client to leave.
+    until: Instant,
+    /// Without one it may not wait.
+    place: Option<SemaphorePermit<'static>>,
+}
+
 impl Server {
     /// Accepts clients for as long as the listener lives.
+    ///
+    /// A client that has just left may still be counted, so one that finds no room waits a moment. Later ones wait behind it:
+    /// the place that comes free is not theirs.
     pub async fn accept(self: Arc<Self>, listener: TcpListener, port: ClientPort) {
+        let mut line = VecDeque::<Newcomer>::new();
         loop {
-            match listener.accept().await {
-                Ok((stream, peer)) => self.clone().receive(stream, peer, port),
-                Err(error) => {
+            let accepted = match line.front() {
+                Some(first) => timeout_at(first.until, listener.accept()).await.ok(),
+                None => Some(listener.accept().await),
+            };
+            match accepted {
+                Some(Ok((stream, peer))) => line.push_back(Newcomer {
+                    stream,
+                    peer,
+                    until: Instant::now() + LEAVING,
+                    place: SENT_AWAY.try_acquire().ok(),
+                }),
+                Some(Err(error)) => {
                     // Out of descriptors, most likely: others must leave first.
                     tracing::warn!("a client could not be accepted: {error}");
                     sleep(Duration::from_millis(100)).await;
                 }
+                None => {}
+            }
+            while let Some(first) = self.next_in(&mut line) {
+                drop(first.place);
+                self.clone().admit(first.stream, first.peer, port);
             }
         }
     }
 
-    /// Lets a client in, if there is room for it. A client that has just left may still be counted.
-    fn receive(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
-        match SENT_AWAY.try_acquire() {
-            Ok(place) if self.is_full() => {
-                tokio::spawn(async move {
-                    sleep(LEAVING).await;
-                    drop(place);
-                    self.admit(stream, peer, port);
-                });
-            }
-            _ => self.admit(stream, peer, port),
+    /// Takes the first client out of the line, unless it has reason and time to wait.
+    fn next_in(&self, line: &mut VecDeque<Newcomer>) -> Option<Newcomer> {
+        let may_wait = line.back()?.place.is_some() && Instant::now() < line.front()?.until;
+        if may_wait && self.is_full() {
+            return None;
         }
+        line.pop_front()
     }
 
     fn is_full(&self) -> bool {
@@ -189,7 +213,7 @@ impl Server {
     }
 }
 
-/// Limits how many rejected connections are drained at a time.
+/// Limits how many connections wait for room, or are drained after their refusal, at a time.
 static SENT_AWAY: Semaphore = Semaphore::const_new(32);
 
 /// How long it takes at most to notice that a client has left.

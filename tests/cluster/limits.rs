@@ -1,6 +1,7 @@
 //! Limits, and what is forged: refused clearly, nothing changed, and the connection kept where Redis keeps it.
 
 use std::io::ErrorKind;
+use std::time::{Duration, Instant};
 
 use redynamo::base::limits::{
     MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES, MAX_KEY_BYTES,
@@ -220,28 +221,48 @@ fn many_connections_that_have_not_authenticated_cost_little() {
     assert!(each < 160 << 10, "{each} bytes for each connection");
 }
 
+fn is_served(wire: &mut Wire) -> bool {
+    wire.try_call(&["PING"])
+        .is_ok_and(|reply| reply == Value::from("PONG"))
+}
+
+/// A connection that has a place. Until the node has noticed that earlier ones are closed, it may find none.
+fn admitted(node: &Node) -> Wire {
+    let began = Instant::now();
+    loop {
+        let mut wire = node.wire();
+        if is_served(&mut wire) {
+            return wire;
+        }
+        assert!(began.elapsed() < super::process::TIMEOUT);
+    }
+}
+
 #[test]
 fn clients_beyond_maxclients_are_turned_away_with_redis_error() {
     let (node, _dir) = one_node(&["--maxclients", "5"]);
-    let mut held: Vec<Wire> = (0..5).map(|_| node.wire()).collect();
-    assert!(
-        held.iter_mut()
-            .all(|wire| wire.say("PING") == Value::from("PONG"))
-    );
+    let mut held: Vec<Wire> = (0..5).map(|_| admitted(&node)).collect();
     let mut sixth = node.wire();
     assert_eq!(
         rest(&mut sixth),
         [Value::Error("ERR max number of clients reached".into())]
     );
     held.pop();
-    let returned = || {
-        node.wire()
-            .try_call(&["PING"])
-            .is_ok_and(|reply| reply == Value::from("PONG"))
-    };
-    let began = std::time::Instant::now();
-    while !returned() {
-        assert!(began.elapsed() < super::process::TIMEOUT);
+    admitted(&node);
+}
+
+#[test]
+fn a_place_that_comes_free_goes_to_the_client_that_came_first() {
+    let (node, _dir) = one_node(&["--maxclients", "1"]);
+    for _ in 0..50 {
+        let leaving = admitted(&node);
+        let began = Instant::now();
+        let _first = node.wire();
+        std::thread::sleep(Duration::from_millis(2));
+        drop(leaving);
+        std::thread::sleep(Duration::from_millis(2));
+        // After 20 ms the first may have been turned away with good reason.
+        assert!(!is_served(&mut node.wire()) || began.elapsed() >= Duration::from_millis(20));
     }
 }
 

@@ -31,6 +31,8 @@ mod order;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/place.rs"]
 mod place;
+#[path = "../common/ports.rs"]
+mod ports;
 mod process;
 mod publish;
 mod replicas;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -14,37 +14,14 @@ use tempfile::TempDir;
 
 use super::place::{coordinator, without_settings};
 pub use super::place::{holdings, program};
+pub use super::ports::free_ports;
 use super::wire::{Value, Wire};
 
 /// More than any step takes on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ports that this program has given out.
-static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-
 /// Held by tests that keep the whole machine busy, so that their figures are their own.
 pub static ALONE: Mutex<()> = Mutex::new(());
-
-/// Ports that nobody listens on, below those that the system takes for outgoing connections: a node that is down for a
-/// moment must find its ports free when it returns.
-pub fn free_ports<const COUNT: usize>() -> [u16; COUNT] {
-    let mut given = GIVEN
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
-    let mut held = Vec::new();
-    let mut next = 10_000 + (std::process::id() % 1_800) as u16 * 12;
-    while held.len() < COUNT {
-        next = if next >= 32_000 { 10_000 } else { next + 1 };
-        if !given.contains(&next)
-            && let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, next))
-        {
-            held.push((next, listener));
-        }
-    }
-    let ports: Vec<u16> = held.iter().map(|(port, _)| *port).collect();
-    given.extend(&ports);
-    ports.try_into().unwrap()
-}
 
 /// A node's directory, ports and arguments, and its process while it runs.
 pub struct Node {

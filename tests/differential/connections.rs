@@ -149,7 +149,7 @@ fn who_is_still_writing_when_it_is_refused_reads_why() {
         b"-ERR Protocol error: invalid bulk length\r\n"
     );
     let small = Server::ours_with(&["--maxclients", "2"]);
-    let _held = [small.dial(), small.dial()];
+    let _held = [small.admitted(), small.admitted()];
     let mut last = small.dial();
     last.write_all(&b"PING\r\n".repeat(1_000)).unwrap();
     assert_eq!(rest(&mut last), b"-ERR max number of clients reached\r\n");

@@ -16,6 +16,8 @@ mod fuzz;
 #[path = "../../src/commands/harness.rs"]
 #[allow(dead_code)]
 mod harness;
+#[path = "../common/ports.rs"]
+mod ports;
 mod random;
 mod script;
 mod servers;

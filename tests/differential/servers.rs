@@ -1,13 +1,14 @@
 //! Servers of this machine, each on a port of its own, gone when the test is over.
 
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use redynamo::resp::Protocol;
 use tempfile::TempDir;
 
+use super::ports::free_ports;
 use super::wire::Connection;
 
 /// A server that answers.
@@ -135,13 +136,25 @@ impl Server {
         server
     }
 
-    fn await_answer(&mut self) {
+    /// A new connection that the server has answered, as soon as it has room for one.
+    pub fn admitted(&self) -> Connection {
+        let began = Instant::now();
         loop {
-            let answer = Connection::open(self.port, Protocol::Resp2)
-                .and_then(|mut connection| connection.try_call(&[Bytes::from_static(b"PING")]));
-            if answer.is_ok_and(|answer| answer.as_ref() == b"+PONG\r\n") {
-                return;
+            if let Some(connection) = self.answered() {
+                return connection;
             }
+            assert!(began.elapsed() < Duration::from_secs(30), "no room");
+        }
+    }
+
+    fn answered(&self) -> Option<Connection> {
+        let mut connection = Connection::open(self.port, Protocol::Resp2).ok()?;
+        let answer = connection.try_call(&[Bytes::from_static(b"PING")]).ok()?;
+        (answer.as_ref() == b"+PONG\r\n").then_some(connection)
+    }
+
+    fn await_answer(&mut self) {
+        while self.answered().is_none() {
             assert!(
                 self.process.try_wait().unwrap().is_none(),
                 "the server ended before it answered"
@@ -170,13 +183,9 @@ fn is_redis_installed() -> bool {
     found
 }
 
-/// A port that nobody listens on.
 fn free_port() -> u16 {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .port()
+    let [port] = free_ports();
+    port
 }
 
 /// Milliseconds since the epoch.
