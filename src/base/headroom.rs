@@ -97,6 +97,12 @@ impl Headroom {
             .ok_or(NoHeadroom)
     }
 
+    /// Whether something that is always in memory may grow to so many bytes: there must be room to list it, or send it to a peer,
+    /// which takes several copies at once.
+    pub fn check_kept(&self, bytes: usize) -> Result<(), NoHeadroom> {
+        self.check(bytes.saturating_mul(8))
+    }
+
     /// Whether the process is within a tenth of the limit: buffers are then kept small, and no larger ones are begun.
     #[inline]
     pub fn is_tight(&self) -> bool {

@@ -214,6 +214,50 @@ fn what_a_client_piles_up_is_refused_in_the_end() {
 }
 
 #[test]
+fn users_are_refused_in_the_end_and_can_still_be_locked_out() {
+    let cluster = limited(2);
+    let (mut wire, text) = (cluster.nodes[0].wire(), "k".repeat(50_000));
+    let mut add = |n: u64| wire.call(&["ACL", "SETUSER", &n.to_string(), &format!("~{text}")]);
+    let count = (0..sizes().0 * 20).position(|n| is_refused(&add(n)));
+    assert!(count.is_some_and(|count| count > 20), "{count:?}");
+    for node in &cluster.nodes {
+        assert_eq!(
+            node.wire().say("ACL LIST").items().len(),
+            count.unwrap() + 1
+        );
+        check_peak(node);
+    }
+    assert_eq!(wire.say("ACL SETUSER 0 off -@all"), Value::from("OK"));
+    assert_eq!(wire.say("ACL DELUSER 1 2 3"), Value::Int(3));
+}
+
+#[test]
+fn libraries_are_refused_in_the_end_also_from_many_clients_at_once() {
+    let cluster = limited(2);
+    let (node, text) = (&cluster.nodes[0], "c".repeat(200_000));
+    let load = |name: &str| {
+        let function = format!("redis.register_function('{name}', function() return 7 end)");
+        let code = format!("#!lua name={name}\n{function} --{text}");
+        node.wire().call(&["FUNCTION", "LOAD", &code])
+    };
+    assert_eq!(load("first"), Value::from("first"));
+    thread::scope(|scope| {
+        for client in 0..20 {
+            scope.spawn(move || {
+                assert!((0..sizes().0).any(|n| is_refused(&load(&format!("f{client}_{n}")))));
+            });
+        }
+    });
+    for node in &cluster.nodes {
+        assert_eq!(node.wire().say("FCALL first 0"), Value::Int(7));
+        assert!(!node.wire().say("FUNCTION LIST WITHCODE").is_error());
+        check_peak(node);
+    }
+    assert_eq!(node.wire().say("FUNCTION FLUSH"), Value::from("OK"));
+    eventually("there is room again", || !is_refused(&load("last")));
+}
+
+#[test]
 fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
     // Together with other tests its sockets could be more than a process may open by default.
     let most = getrlimit(Resource::Nofile).maximum;

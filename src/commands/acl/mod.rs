@@ -35,6 +35,7 @@ use super::core::host::{AclCommand, Host};
 use super::core::session::{DEFAULT_USER, Session};
 use super::core::spec::Spec;
 use super::{everything, lookup};
+use crate::base::headroom::{HEADROOM, NoHeadroom};
 pub use crate::commands::core::denial::{CallSite, Denial, DenialReason};
 use crate::resp::Reply;
 
@@ -111,6 +112,7 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
         return Err("ERR Usernames can't contain spaces or null characters".into());
     }
     host.may_change_users()?;
+    check_room(users, call.arg(2), call.cursor(3).rest())?;
     let all_channels = host
         .config_get(&["acl-pubsub-default".into()])
         .iter()
@@ -132,6 +134,16 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
             Err(format!("ERR Error in ACL SETUSER modifier '{rule}': {why}").into())
         }
     }
+}
+
+/// Whether `maxmemory` leaves room for what these rules add. Rights can always be taken away.
+fn check_room(users: &Users, name: &Bytes, rules: &[Bytes]) -> Result<(), NoHeadroom> {
+    let adds = |rule: &Bytes| rule.first().is_some_and(|first| b">#~%&(+".contains(first));
+    if users.get(name).is_some() && !rules.iter().any(adds) {
+        return Ok(());
+    }
+    let added = name.len() + rules.iter().map(Bytes::len).sum::<usize>();
+    HEADROOM.check_kept(users.bytes() + added)
 }
 
 fn del_user(call: &Call, users: &Users) -> Answer {

@@ -40,6 +40,8 @@ struct Table {
     requirepass: Option<PasswordHash>,
     /// The exclusive or of the hashes of all records.
     digest: u128,
+    /// The size of all records, encoded.
+    bytes: usize,
     unstored: BTreeSet<Bytes>,
     unsent: BTreeSet<Bytes>,
 }
@@ -58,6 +60,7 @@ impl Users {
             accounts: BTreeMap::new(),
             requirepass,
             digest: 0,
+            bytes: 0,
             unstored: BTreeSet::new(),
             unsent: BTreeSet::new(),
         };
@@ -179,6 +182,11 @@ impl Users {
         self.table.lock().digest
     }
 
+    /// The size of all records as they are stored and sent.
+    pub fn bytes(&self) -> usize {
+        self.table.lock().bytes
+    }
+
     /// All records.
     pub fn records(&self) -> Vec<UserRecord> {
         self.table.lock().records.values().cloned().collect()
@@ -224,7 +232,9 @@ impl Table {
         if old == Some(&new) {
             return None;
         }
-        self.digest ^= old.map_or(0, |old| xxh3_128(&old.encode())) ^ xxh3_128(&new.encode());
+        let (before, after) = (old.map(UserRecord::encode), new.encode());
+        self.digest ^= before.as_deref().map_or(0, xxh3_128) ^ xxh3_128(&after);
+        self.bytes = self.bytes + after.len() - before.map_or(0, |before| before.len());
         self.unstored.insert(new.name.clone());
         self.records.insert(new.name.clone(), new.clone());
         self.resolve(name);

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::script::{OWN_QUORUM, ResolvedScript};
 use super::transaction;
 use crate::base::glob;
+use crate::base::headroom::HEADROOM;
 use crate::base::id::Db;
 use crate::commands::dump::BAD_FOOTER;
 use crate::commands::scripting::functions::{AboutFunctions, Policy};
@@ -39,12 +40,27 @@ pub struct Library {
     functions: Vec<Function>,
 }
 
+impl Library {
+    /// About what it takes in memory.
+    fn bytes(&self) -> usize {
+        let of = |function: &Function| {
+            let description = function.description.as_ref().map_or(0, Bytes::len);
+            size_of::<Function>() + function.name.len() + description
+        };
+        self.program.text.len() + self.functions.iter().map(of).sum::<usize>()
+    }
+}
+
 /// The libraries that this node has read, by name.
 type Known = BTreeMap<Bytes, Arc<Library>>;
 
 /// What a node keeps of the cluster's libraries.
 #[derive(Default)]
-pub struct Libraries(Mutex<Kept>);
+pub struct Libraries {
+    kept: Mutex<Kept>,
+    /// Libraries are added one command at a time, so that each sees the names and the memory that the one before has taken.
+    adding: tokio::sync::Mutex<()>,
+}
 
 #[derive(Default)]
 struct Kept {
@@ -58,19 +74,19 @@ struct Kept {
 impl Libraries {
     /// Marks the libraries as changed, so that the next use reads them anew.
     pub fn expire(&self) {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         kept.read = None;
         kept.changes += 1;
     }
 
     /// What was read, and the number of the change that it is of.
     fn known(&self) -> (Arc<Known>, u64) {
-        let kept = self.0.lock();
+        let kept = self.kept.lock();
         (kept.known.clone(), kept.changes)
     }
 
     fn keep(&self, known: Arc<Known>, changes: u64) {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         kept.read = (kept.changes == changes).then(Instant::now);
         kept.known = known;
     }
@@ -84,7 +100,7 @@ impl Libraries {
 
     /// Whether they are to be read anew in the background: true for one caller only.
     fn is_due(&self) -> bool {
-        let mut kept = self.0.lock();
+        let mut kept = self.kept.lock();
         let due = kept.read.is_some_and(|read| read.elapsed() >= FRESH);
         if due {
             kept.read = Some(Instant::now());
@@ -95,7 +111,7 @@ impl Libraries {
     /// A function, if what is kept is still so. Their names are the same in upper and lower case.
     pub fn find(&self, name: &Bytes) -> Option<ResolvedScript> {
         let known = {
-            let kept = self.0.lock();
+            let kept = self.kept.lock();
             kept.read?;
             kept.known.clone()
         };
@@ -139,9 +155,11 @@ fn load(code: &Bytes) -> Result<Library, String> {
     })
 }
 
-/// Whether a library can stand beside others: no two functions have one name.
+/// Whether a library can stand beside others: `maxmemory` leaves room for all, and no two functions have one name.
 fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
     let others = known.values().filter(|other| other.name != library.name);
+    let bytes: usize = others.clone().map(|other| other.bytes()).sum();
+    HEADROOM.check_kept(bytes + library.bytes())?;
     let taken = others.flat_map(|other| &other.functions).find(|other| {
         library
             .functions
@@ -211,11 +229,13 @@ impl Libraries {
             failed => return Err(failed),
         };
         let mut known = Known::new();
-        for (_, code) in fields {
-            let Reply::Bulk(code) = code else { continue };
+        for field in fields {
+            let (Reply::Bulk(name), Reply::Bulk(code)) = field else {
+                continue;
+            };
             let same = before
-                .values()
-                .find(|library| library.program.text == code)
+                .get(&name)
+                .filter(|library| library.program.text == code)
                 .cloned();
             // A library that fails to load here did load on another node: skip it, but do not
             // delete it.
@@ -234,6 +254,12 @@ impl Libraries {
         coordinator: &Arc<Coordinator>,
         asked: AboutFunctions,
     ) -> Reply {
+        let _turn = match asked {
+            AboutFunctions::Load { .. } | AboutFunctions::Restore { .. } => {
+                Some(self.adding.lock().await)
+            }
+            _ => None,
+        };
         let known = match self.read_libraries(coordinator).await {
             Ok(known) => known,
             Err(failed) => return failed,
