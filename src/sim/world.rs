@@ -47,7 +47,8 @@ pub struct World {
     plant: Option<Plant>,
     /// What nodes forgot and have not got back.
     pub(super) losses: Mutex<Losses>,
-    /// Machines whose nodes were removed while they may still run.
+    /// Machines whose nodes were removed while they may still run. `is_removed` cannot tell later: it asks running nodes, and all
+    /// that know may be down.
     pub(super) forsaken: Mutex<BTreeSet<usize>>,
     /// Faults that happened, by kind.
     faults: Mutex<BTreeMap<&'static str, u64>>,

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io::{Write, stderr};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use redynamo::base::rng::Rng;
@@ -27,13 +29,30 @@ pub struct Summary {
 
 /// Runs one seed.
 pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
-    simulate(run(
+    run_watched(
         seed,
         &Choice {
             plant,
             ..choice(false)
         },
-    ))
+    )
+}
+
+/// Runs one seed, and names it if it hangs: simulated time stands still while a task spins, so no timeout in it would tell.
+pub fn run_watched(seed: u64, choice: &Choice) -> Report {
+    const MOST_MINUTES: u32 = 15;
+    let (_running, ended) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        for minutes in 1..=MOST_MINUTES {
+            if ended.recv_timeout(Duration::from_secs(60)) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+            // Not `eprintln`, which the test harness holds back until the test ends.
+            let _ = writeln!(stderr(), "seed {seed} has run for {minutes} min");
+        }
+        std::process::exit(1);
+    });
+    simulate(run(seed, choice))
 }
 
 /// What a run is to be, as far as the environment says; with `collections` half of the commands are about these.
@@ -72,7 +91,7 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
                         continue;
                     }
                     let began = cpu_time();
-                    let report = simulate(run(seed, choice));
+                    let report = run_watched(seed, choice);
                     sum.lock().unwrap().add(&report, cpu_time() - began);
                 }
             });

@@ -8,10 +8,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use redynamo::base::rng::Rng;
-use redynamo::sim::{Choice, Plant, SimConfig, run};
+use redynamo::sim::{Choice, Plant, SimConfig};
 
-use super::campaign::choice;
-use super::{number, simulate};
+use super::campaign::{choice, run_watched};
+use super::number;
 
 /// Seeds among which a planted bug must be found.
 const SEEDS_TO_FIND: u64 = 1000;
@@ -103,14 +103,11 @@ fn seeds(plant: Plant) -> Vec<u64> {
 fn shows(plant: Plant, seed: u64) -> Option<String> {
     let collections = plant.is_about_collections();
     let violations = |plant| {
-        simulate(run(
-            seed,
-            &Choice {
-                plant,
-                ..choice(collections)
-            },
-        ))
-        .violations
+        let choice = Choice {
+            plant,
+            ..choice(collections)
+        };
+        run_watched(seed, &choice).violations
     };
     let violation = violations(Some(plant)).into_iter().next()?;
     let line = violation.lines().next().unwrap_or_default().to_owned();
