@@ -138,6 +138,7 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
 
 /// Whether `maxmemory` leaves room for what these rules add. Rights can always be taken away.
 fn check_room(users: &Users, name: &Bytes, rules: &[Bytes]) -> Result<(), NoHeadroom> {
+    // These begin a password, a pattern, a selector or a command: the rules that can pile up.
     let adds = |rule: &Bytes| rule.first().is_some_and(|first| b">#~%&(+".contains(first));
     if users.get(name).is_some() && !rules.iter().any(adds) {
         return Ok(());

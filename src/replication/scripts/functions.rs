@@ -58,7 +58,7 @@ type Known = BTreeMap<Bytes, Arc<Library>>;
 #[derive(Default)]
 pub struct Libraries {
     kept: Mutex<Kept>,
-    /// Libraries are added one command at a time, so that each sees the names and the memory that the one before has taken.
+    /// This node adds libraries one command at a time, so that each sees the names and the memory that the one before has taken.
     adding: tokio::sync::Mutex<()>,
 }
 
