@@ -11,7 +11,7 @@
 //! A write that this node acknowledged and lost is on W − 1 other owners, so any N − W + 1 others
 //! include one that has it. Only voting owners count for this. Once all others were pulled from,
 //! voting or not, there is nothing more to learn: that is how a cluster recovers after all nodes
-//! lost power together.
+//! lost power together. It has lost its grants of terms as well, and learns those again before it counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -286,11 +286,11 @@ impl CatchUp {
                 .copied()
                 .filter(|peer| granted_term.granted.contains(peer))
                 .collect();
-            if self.core.coordinator.terms.is_enough(*partition, &granted) {
-                self.core
-                    .coordinator
-                    .terms
-                    .set_authoritative(*partition, granted_term.term);
+            let terms = &self.core.coordinator.terms;
+            if terms.is_enough(*partition, &granted)
+                && terms.binds_pending_owners(*partition, &granted_term.granted)
+            {
+                terms.set_authoritative(*partition, granted_term.term);
             }
         }
     }
@@ -310,7 +310,7 @@ impl CatchUp {
     }
 
     /// Trusts itself again once it has pulled from enough others; an amnesiac also from every other
-    /// node that stood in.
+    /// node that stood in, and once it knows the terms that it may have granted.
     async fn recollect(self: &Arc<Self>, recollection: &mut Recollection) {
         if self.trusts_itself() || self.core.replica().identity().is_doubted() {
             return;
@@ -324,6 +324,11 @@ impl CatchUp {
         {
             return;
         }
+        let (coordinator, peers) = (&self.core.coordinator, self.core.others_live(self.core.me));
+        if !coordinator.terms.recollect(&peers, &self.held()).await {
+            return;
+        }
+        coordinator.note_inherited(|_| true);
         let replica = self.core.replica().clone();
         match blocking(&*self.core.env, move || replica.identity().recovered()).await {
             Some(Ok(())) => tracing::info!(

@@ -16,7 +16,7 @@ use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{Member, MemberState, Membership, Placement, Subject};
 use crate::metrics;
-use crate::replication::repair::sync::Brought;
+use crate::replication::repair::sync::{Brought, Pulled};
 use crate::replication::repair::throttle::Work;
 use crate::ring::Layout;
 
@@ -337,12 +337,7 @@ impl LayoutChanges {
                     let at = (usize::from(partition.0) + round) % owners.len();
                     peers.entry(owners[at]).or_default().push(*partition);
                 }
-                let pulls = peers.iter().map(|(peer, some)| {
-                    self.core
-                        .coordinator
-                        .syncs
-                        .sync_with(*peer, some, Work::Repair)
-                });
+                let pulls = peers.iter().map(|(peer, some)| self.pull_from(*peer, some));
                 for pulled in join_all(pulls).await {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
                     self.transfer.lock().brought += pulled.brought;
@@ -358,10 +353,25 @@ impl LayoutChanges {
                 .filter(whole)
                 .map(|(partition, _)| *partition)
                 .collect();
+            let coordinator = &self.core.coordinator;
+            coordinator.note_inherited(|region| {
+                whole.contains(&region.partition) && !coordinator.view.load().owns_region(region)
+            });
             // Where no owner is left nothing above waits, so the loop must not go on unless it gets somewhere.
             all &= self.note_pulled(next, &whole) && whole.len() == group.len();
         }
         all
+    }
+
+    /// Pulls the rows of partitions from an owner, and the terms that it has granted.
+    async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> Pulled {
+        let coordinator = &self.core.coordinator;
+        let syncs = &coordinator.syncs;
+        let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
+        if pulled.votes && !pulled.partitions.is_empty() {
+            pulled.votes = coordinator.terms.learn_from(owner, partitions).await == Some(true);
+        }
+        pulled
     }
 
     /// Says whether that is news.

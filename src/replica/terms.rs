@@ -66,7 +66,7 @@ impl TermTable {
 
     /// Grants each claim unless a later term is known. Returns the partitions' latest terms, which
     /// include the granted claims, and a ticket to wait for before answering. Skips unknown
-    /// partitions.
+    /// partitions. Claims of [`Term::NONE`] only ask, and are answered even while the disk takes nothing.
     pub fn grant(
         &self,
         claims: &[(Partition, Term)],
@@ -95,6 +95,9 @@ impl TermTable {
     }
 
     fn advance(&self, claims: &[(Partition, Term)]) -> Result<Option<Ticket>, Fault> {
+        if claims.iter().all(|(_, term)| *term == Term::NONE) {
+            return Ok(None);
+        }
         self.intake.check_takes(Intake::Removals)?;
         // Held over the submission: what is stored last is the latest.
         let mut terms = self.latest.write();

@@ -38,6 +38,7 @@ mod returning;
 mod scenarios;
 mod slow;
 mod streams;
+mod succession;
 mod takeover;
 mod terms;
 mod traffic;

@@ -419,6 +419,12 @@ impl Coordinator {
                 others
             ));
         }
+        let granted = &granted_term.granted;
+        if strict && !self.terms.binds_pending_owners(region.partition, granted) {
+            return Err(
+                "too few of the nodes that are to own this key granted to coordinate".into(),
+            );
+        }
         let rows = self.rows_of(region, &writing.task);
         let (heard, vetted) = self
             .hear_and_vet(region, &rows, &asking)

@@ -7,7 +7,8 @@
 //! its coordinator was deposed. That value is removed, or plain reads could show it instead of the
 //! other.
 //!
-//! Nothing of this is stored. A node that may have forgotten says so, and then both stay, as siblings.
+//! Nothing of this is stored or pulled. A node that may have forgotten says so, as does one that took the place of an owner
+//! that knew. Unless N − W + 1 others remember, both values then stay, as siblings.
 //!
 //! A strict coordinator that finds two values, and cannot ask enough owners for their terms, asks again and finally
 //! refuses: continuing from the wrong value would lose an acknowledged APPEND.
@@ -28,6 +29,7 @@ use crate::cluster::OUTLOOKS;
 use crate::model::{Delta, Draft, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
+use crate::replication::quorum::to_meet_all;
 use crate::replication::read::Asking;
 use crate::replication::{Coordinator, Task};
 
@@ -106,16 +108,27 @@ pub(in crate::replication) struct Written {
 impl Written {
     /// An empty record: the terms of what a node holds when it starts are unknown.
     pub(in crate::replication) fn new(replica: &Replica) -> Written {
-        let mut places: Vec<Remembered> = Vec::new();
-        places.resize_with(replica.partitions().count().into(), Remembered::default);
-        for region in replica.regions() {
-            if let Some(place) = places.get_mut(usize::from(region.partition.0)) {
-                place.forgotten.insert(region.db, replica.clock(region));
-            }
-        }
-        Written {
-            places: places.into_iter().map(Mutex::new).collect(),
+        let places = (0..replica.partitions().count()).map(|_| Mutex::default());
+        let written = Written {
+            places: places.collect(),
             removed: Mutex::default(),
+        };
+        written.forget(replica, |_| true);
+        written
+    }
+
+    /// From now on, to know no term of a dot that these regions have seen means to have forgotten it.
+    fn forget(&self, replica: &Replica, regions: impl Fn(Region) -> bool) {
+        for region in replica.regions().filter(|region| regions(*region)) {
+            if let Some(place) = self.places.get(usize::from(region.partition.0)) {
+                let seen = replica.clock(region);
+                place
+                    .lock()
+                    .forgotten
+                    .entry(region.db)
+                    .or_default()
+                    .join(&seen);
+            }
         }
     }
 
@@ -236,6 +249,11 @@ impl Coordinator {
     /// A strict write was made under `term`, or stands under it.
     pub fn note_written(&self, delta: &Delta, term: Term) {
         self.written.note(delta, term);
+    }
+
+    /// This node has pulled these regions in place of an owner, or of its former self, that knew the terms of their writes.
+    pub fn note_inherited(&self, regions: impl Fn(Region) -> bool) {
+        self.written.forget(&self.replica, regions);
     }
 
     /// Answers another node that asks under which terms these were written; nothing if this one may have forgotten.
@@ -393,11 +411,21 @@ impl Coordinator {
         {
             return Told::Forgotten;
         }
-        let Some(mut latest) = self.written_under(region, dots) else {
-            return Told::Forgotten;
+        let own = self.written.of(region, dots);
+        let mut forgotten = own.is_none();
+        let needed = if forgotten {
+            let write = self.quorums.write_of(region.db).into();
+            to_meet_all(view.ring.owner_count(region), write)
+        } else {
+            self.others_to_hear_of(region)
         };
+        let mut latest = own.unwrap_or_else(|| vec![Term::NONE; dots.len()]);
         let Some(granted) = self.granted(region) else {
-            return Told::TooFew;
+            return if forgotten {
+                Told::Forgotten
+            } else {
+                Told::TooFew
+            };
         };
         let request = Request::Written {
             region,
@@ -407,22 +435,21 @@ impl Coordinator {
             .iter()
             .map(|node| timeout(self.timeout / 2, self.env.call(*node, &request)));
         let mut heard = 0;
-        let mut forgotten = false;
         for answer in join_all(asked).await {
             match answer {
                 Ok(Ok(Response::Terms(terms))) if terms.len() == latest.len() => {
                     latest
                         .iter_mut()
                         .zip(terms)
-                        .for_each(|(latest, known)| *latest = max(*latest, known));
+                        .for_each(|(latest, (_, known))| *latest = max(*latest, known));
                     heard += 1;
                 }
                 Ok(Ok(_)) => forgotten = true,
                 _ => {}
             }
         }
-        if heard >= self.others_to_hear_of(region) {
-            Told::Terms(latest.into_iter().map(|(_, term)| term).collect())
+        if heard >= needed {
+            Told::Terms(latest)
         } else if forgotten {
             Told::Forgotten
         } else {

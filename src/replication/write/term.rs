@@ -16,10 +16,11 @@
 //! Owners and the coordinator check the term after they apply a delta. If they checked first, a grant in between would
 //! hide the write from the read that follows the grant.
 //!
-//! Only grants of current owners count: a former owner may have dropped the partition, and waiting for it would never
-//! end.
+//! Only current owners are read from: a former owner may have dropped the partition, and waiting for it would never
+//! end. How grants outlast a lost disk and a change of owners is in [`succession`].
 
 mod handover;
+mod succession;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ pub struct GrantedTerm {
     pub term: Term,
     /// The other owners that granted it.
     pub granted: Nodes,
-    /// When those that did not were asked last, and the partition's owners at that time.
+    /// When those that did not were asked last, and the partition's owners at that time, pending ones too.
     asked: Instant,
     owners: Nodes,
 }
@@ -255,6 +256,7 @@ impl HeldTerms {
         let wanting = |partition: &Partition| match self.held(*partition) {
             Some(granted_term) => {
                 !self.is_enough(*partition, &self.live_of(*partition, &granted_term))
+                    || !self.binds_pending_owners(*partition, &granted_term.granted)
             }
             None => true,
         };
@@ -267,7 +269,7 @@ impl HeldTerms {
             .collect()
     }
 
-    /// A node has come up: it may have granted a later term than this one's, to itself perhaps.
+    /// A node has come up: it may have granted a later term than this one's, to itself perhaps, or forgotten its grant.
     pub fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
         for partition in ring
             .partitions()
@@ -276,6 +278,9 @@ impl HeldTerms {
         {
             self.with(partition, |place| {
                 place.came_up = Some(Instant::now());
+                if let Some(granted_term) = &mut place.granted_term {
+                    granted_term.granted.retain(|granter| *granter != node);
+                }
                 if !place.unheard.contains(&node) {
                     place.unheard.push(node);
                 }
@@ -364,18 +369,22 @@ impl HeldTerms {
         } else {
             Duration::ZERO
         };
+        let suffice = |granted: &[NodeId]| self.owners_among(region, granted) >= others;
         let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..TRIES {
             if let Some(granted_term) = self.held(partition)
                 && !(strict && self.has_unheard(partition))
-                && (self.owners_among(region, &self.live_of(partition, &granted_term)) >= others
+                && (suffice(&self.live_of(partition, &granted_term))
+                    && self.binds_pending_owners(partition, &granted_term.granted)
                     || self.was_asked_for(partition, &granted_term))
             {
                 return Some(granted_term);
             }
             // Ask even if no grant is needed, so that an owner reports a later term before the
             // write, not after it.
-            let enough = |_, by: &Nodes| !by.is_empty() && self.owners_among(region, by) >= others;
+            let enough = |_, by: &Nodes| {
+                !by.is_empty() && suffice(by) && self.binds_pending_owners(partition, by)
+            };
             if !self.claim_once(&[partition], enough, grace).await {
                 return self.held(partition);
             }
@@ -397,7 +406,7 @@ impl HeldTerms {
     /// of no use.
     fn was_asked_for(&self, partition: Partition, granted_term: &GrantedTerm) -> bool {
         granted_term.asked.elapsed() < self.core.timeout
-            && granted_term.owners[..] == *self.core.view.load().ring.owners(partition)
+            && granted_term.owners == self.core.view.load().sharers(partition)
     }
 
     /// Backs off briefly, so that another node's claim can finish.
@@ -492,20 +501,21 @@ impl HeldTerms {
             return false;
         };
         let began = Instant::now();
-        let ring = self.core.view.load().ring.clone();
+        let sharers = |at: &Partition| self.core.view.load().sharers(*at);
+        let owners: Vec<Nodes> = partitions.iter().map(sharers).collect();
         // This node counts among the granters, and among the replicas of its own writes.
         let own_grant = self.given_leases.outlast(&claims);
         let (claimed, ()) = join(self.ask_owners(&claims, enough, grace), own_grant).await;
         if self.core.replica.committer().wait(ticket).await.is_err() {
             return false;
         }
-        for (partition, term) in claims {
+        for ((partition, term), owners) in claims.into_iter().zip(owners) {
             let granted = claimed.granted.get(&partition).cloned().unwrap_or_default();
             self.with(partition, |place| {
                 place.grant(term, granted);
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.asked = began;
-                    granted_term.owners = ring.owners(partition).into();
+                    granted_term.owners = owners;
                 }
             });
         }
@@ -535,7 +545,9 @@ impl HeldTerms {
     ) -> Claimed {
         let mut by_peer = Claims::new();
         for claim in claims {
-            for peer in self.core.view.load().live_peers(claim.0) {
+            let view = self.core.view.load();
+            let is_asked = |id: &NodeId| *id != view.me && view.is_live(*id);
+            for peer in view.sharers(claim.0).into_iter().filter(is_asked) {
                 by_peer.entry(peer).or_default().push(*claim);
             }
         }

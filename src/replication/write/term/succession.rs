@@ -1,0 +1,77 @@
+//! Keeping a grant when its granter loses its disk, or gives way to another owner.
+//!
+//! A grant is a promise to acknowledge no write under an earlier term, and [`strict`](super::super::strict) removes values
+//! on the strength of it. So a node that comes to count as an owner first learns the terms that were granted in its place,
+//! and a term that is claimed while owners change must be granted on both sides.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::HeldTerms;
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::peer::{Request, Response};
+use crate::replication::quorum::to_meet_all;
+
+impl HeldTerms {
+    /// Stores the latest terms that `peer` knows. Says whether it told them, which an amnesiac does not; `None` without an answer.
+    pub async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
+        let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
+        let call = self.core.env.call(peer, &Request::Claim(claim_nothing));
+        match timeout(self.core.timeout, call).await.ok()?.ok()? {
+            Response::Terms(terms) => {
+                let (_, ticket) = self.core.replica.terms().grant(&terms).ok()?;
+                self.core.replica.committer().wait(ticket).await.ok()?;
+                Some(true)
+            }
+            Response::NonVoting => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Learns the terms that this node may have granted and forgotten, and says whether enough of `peers` answered.
+    ///
+    /// N − W other owners know each such term, so any W others include one of them. If W = N no claim needs a grant.
+    pub async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
+        let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
+        let answers = join_all(peers.iter().copied().map(ask)).await;
+        let told: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
+        let view = self.core.view.load();
+        let is_enough = |owners: &[NodeId], write: usize| {
+            let is_awaited = |id: &NodeId| {
+                *id != view.me && view.nodes.contains_key(id) && !told.contains_key(id)
+            };
+            let informants = owners.iter().filter(|id| told.get(id) == Some(&true));
+            !owners.contains(&view.me)
+                || write >= owners.len()
+                || informants.count() >= write
+                || !owners.iter().any(is_awaited)
+        };
+        let mut regions = partitions.iter().flat_map(|at| self.regions_of(*at));
+        regions.all(|region| {
+            let write = self.core.quorums.write_of(region.db).into();
+            is_enough(view.ring.owners_of(region), write)
+                && is_enough(view.pending_owners(region), write)
+        })
+    }
+
+    /// Whether this node and `granted` meet every write quorum of the pending owners of a partition, if it has any.
+    pub fn binds_pending_owners(&self, partition: Partition, granted: &[NodeId]) -> bool {
+        let view = self.core.view.load();
+        let has_granted =
+            |id: &&NodeId| granted.contains(id) || **id == view.me && view.counts(view.me);
+        let is_bound = |(region, write)| {
+            // A member that was removed acknowledges nothing.
+            let pending = view.pending_owners(region).iter();
+            let present = pending.filter(|id| view.nodes.contains_key(id));
+            present.clone().filter(has_granted).count() >= to_meet_all(present.count(), write)
+        };
+        !view.is_changing(partition) || self.kinds(&view, partition).into_iter().all(is_bound)
+    }
+
+    fn regions_of(&self, partition: Partition) -> impl Iterator<Item = Region> {
+        let databases = (0..self.core.databases).map(|db| Db(db as u8));
+        databases.map(move |db| Region { db, partition })
+    }
+}

@@ -1,0 +1,201 @@
+//! A grant outlasts the disk of its granter, and its granter's place among the owners: see rule 7 (terms).
+
+use std::time::Duration;
+
+use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
+use redynamo::causality::{Dot, Payload, RowChange, Value, Version};
+use redynamo::model::{Delta, RowKey};
+use redynamo::node::Wish;
+use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
+use redynamo::sim::world::Crash;
+use tokio::time::sleep;
+
+use super::ranked::{Cluster, STRICT, bulk, starts_with};
+use super::scenarios::config;
+use super::simulate;
+
+const REGION: Region = Region {
+    db: Db(0),
+    partition: Partition(0),
+};
+
+fn latest(cluster: &Cluster, place: usize) -> Term {
+    cluster
+        .node(place)
+        .replica()
+        .terms()
+        .latest(REGION.partition)
+}
+
+/// Writes a value, and returns it as it is stored.
+async fn first_write(cluster: &Cluster) -> Version {
+    assert_eq!(cluster.ask(0, STRICT, "SET first a").await, Reply::ok());
+    sleep(Duration::from_millis(100)).await;
+    let row = RowKey::head(REGION.db, b"first");
+    let cell = cluster.node(0).replica().cell(REGION, &row).unwrap();
+    cell.versions()[0].clone()
+}
+
+/// The second owner takes itself for the coordinator, and only the third hears its claim.
+fn claim_unnoticed(cluster: &Cluster) -> Term {
+    let term = Term {
+        number: latest(cluster, 0).number + 1,
+        node: cluster.world.id(cluster.order[1]),
+    };
+    for place in [1, 2] {
+        let node = cluster.node(place);
+        node.replica()
+            .terms()
+            .grant(&[(REGION.partition, term)])
+            .unwrap();
+    }
+    term
+}
+
+fn cut_off_second(cluster: &Cluster) {
+    for other in (0..cluster.order.len()).filter(|place| *place != 1) {
+        cluster.part(1, other, Some(Cut::Refuse));
+    }
+}
+
+/// The second owner, cut off, writes under its term: nobody else gets that value, and no client is told that it is there.
+fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
+    let lost = Version {
+        dot: Dot::new(ActorId(77), 1),
+        payload: Payload::Value(Value::plain("unacknowledged".into())),
+        ..like
+    };
+    let change = RowChange {
+        new: [lost].into_iter().collect(),
+        ..RowChange::default()
+    };
+    let delta = Delta::of_row(REGION, RowKey::head(REGION.db, b"k"), change);
+    cluster.node(1).replica().apply(&delta, 0, false).unwrap();
+    cluster.node(1).coordinator.note_written(&delta, term);
+}
+
+async fn wipe_third(cluster: &Cluster) {
+    cluster.world.crash(cluster.order[2], Crash::Wipe);
+    cluster.revive(2);
+    sleep(Duration::from_secs(10)).await;
+}
+
+fn drain_third(cluster: &Cluster, by: usize) {
+    let drained = Wish::Join {
+        node: cluster.world.id(cluster.order[2]),
+        weight: Some(0),
+        zone: None,
+    };
+    cluster.node(by).layout.wish(&drained, true).unwrap();
+}
+
+/// The value under the later term must not oust one that is acknowledged while its writer is cut off.
+async fn assert_acknowledged_write_stays(cluster: &Cluster, first: Version, term: Term) {
+    cut_off_second(cluster);
+    write_unacknowledged(cluster, first, term);
+    assert_eq!(
+        cluster.insist(0, STRICT, "SET k acknowledged").await,
+        Reply::ok()
+    );
+    cluster.heal().await;
+    assert_eq!(cluster.ask(0, STRICT, "GET k").await, bulk("acknowledged"));
+    cluster.world.end();
+}
+
+#[test]
+fn an_owner_that_lost_its_disk_keeps_the_promise_of_its_grant() {
+    for seed in 0..5 {
+        simulate(async {
+            let cluster = Cluster::start(3, seed).await;
+            let first = first_write(&cluster).await;
+            let term = claim_unnoticed(&cluster);
+            wipe_third(&cluster).await;
+            assert_acknowledged_write_stays(&cluster, first, term).await;
+        });
+    }
+}
+
+/// With N = 4 and W = 3 two others have all that it acknowledged, but only the claimant need know what it granted.
+#[test]
+fn an_owner_that_lost_its_disk_counts_once_w_others_have_told_their_terms() {
+    for seed in 0..5 {
+        simulate(async {
+            let cluster = Cluster::of(config(4, 4, 1), seed).await;
+            first_write(&cluster).await;
+            cut_off_second(&cluster);
+            let term = claim_unnoticed(&cluster);
+            wipe_third(&cluster).await;
+            let told = cluster.ask(0, STRICT, "SET k a").await;
+            assert!(starts_with(&told, "NOREPLICAS"), "seed {seed}: {told:?}");
+            cluster.heal().await;
+            assert!(latest(&cluster, 2) >= term, "seed {seed}");
+            cluster.world.end();
+        });
+    }
+}
+
+#[test]
+fn a_new_owner_keeps_the_promise_of_the_one_that_it_replaces() {
+    for seed in 0..5 {
+        simulate(async {
+            let cluster = Cluster::start(4, seed).await;
+            let first = first_write(&cluster).await;
+            let term = claim_unnoticed(&cluster);
+            drain_third(&cluster, 0);
+            cluster.world.rests(Duration::from_secs(60)).await.unwrap();
+            assert_acknowledged_write_stays(&cluster, first, term).await;
+        });
+    }
+}
+
+/// The new owners may have pulled already, and would not hear of the term otherwise.
+#[test]
+fn a_term_that_is_claimed_while_owners_change_is_granted_by_the_new_ones_too() {
+    for seed in 0..5 {
+        simulate(async {
+            let cluster = Cluster::start(4, seed).await;
+            first_write(&cluster).await;
+            // The change waits for the dead node.
+            cluster.kill(0);
+            drain_third(&cluster, 1);
+            cluster.part(1, 3, Some(Cut::Refuse));
+            sleep(Duration::from_secs(10)).await;
+            let second = cluster.node(1);
+            let terms = &second.coordinator.terms;
+            assert!(!terms.is_authoritative(REGION.partition), "seed {seed}");
+            cluster.part(1, 3, None);
+            sleep(Duration::from_secs(10)).await;
+            assert!(terms.is_authoritative(REGION.partition), "seed {seed}");
+            assert_eq!(latest(&cluster, 3), latest(&cluster, 1), "seed {seed}");
+            cluster.world.end();
+        });
+    }
+}
+
+/// To answer "under no term" would deny what the owner in whose place it stands may have known.
+#[test]
+fn an_owner_does_not_vouch_for_the_terms_of_values_that_it_has_pulled() {
+    for is_wiped in [true, false] {
+        simulate(async {
+            let cluster = Cluster::start(4, 0).await;
+            let first = first_write(&cluster).await;
+            let told = |place| {
+                cluster
+                    .node(place)
+                    .coordinator
+                    .written_under(REGION, &[first.dot])
+            };
+            assert_eq!(told(2), Some(vec![(REGION.partition, latest(&cluster, 0))]));
+            if is_wiped {
+                wipe_third(&cluster).await;
+                assert_eq!(told(2), None);
+            } else {
+                drain_third(&cluster, 0);
+                cluster.world.rests(Duration::from_secs(60)).await.unwrap();
+                assert_eq!(told(3), None);
+            }
+            cluster.world.end();
+        });
+    }
+}
