@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use redynamo::base::id::{Db, Partition, Region, Term};
+use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
+use redynamo::causality::{Dot, RowChange};
 use redynamo::commands::core::session::Quorum;
-use redynamo::model::RowKey;
+use redynamo::config::StrictDatabases;
+use redynamo::model::{Delta, RowKey};
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, STRICT, bulk};
-use super::scenarios::config;
+use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
 
 /// With W = N a claim needs no grant. Learning of the later term only from the write would mean UNKNOWN in a healthy
@@ -207,6 +209,73 @@ fn a_node_that_was_away_for_a_moment_deposes_nobody_once_something_is_written() 
                 "seed {seed}"
             );
             cluster.world.end();
+        });
+    }
+}
+
+/// While a flush pulls one partition, its node loses another and claims that again: it holds a term there, but not the rows.
+#[test]
+fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
+    for strict in [StrictDatabases::All, StrictDatabases::These(Vec::new())] {
+        simulate(async {
+            let mut config = config(3, 3, 16);
+            config.options.strict = strict;
+            let world = started(config, 0).await;
+            let node = |at| world.node(at).unwrap().0;
+            let row_of = |key: &str| RowKey::head(Db(0), key.as_bytes());
+            let region_of = |key: &str| Region {
+                db: Db(0),
+                partition: world
+                    .config
+                    .partitions
+                    .of_token(RowKey::token_of(&row_of(key)).unwrap()),
+            };
+            let key = coordinated_by(&world, 0).next().unwrap();
+            let (lost, row) = (region_of(&key), row_of(&key));
+            let mut regions = coordinated_by(&world, 0).map(|key| region_of(&key));
+            let pulled = regions.find(|region| *region != lost).unwrap();
+            assert_eq!(send(&world, 0, &format!("SET {key} a")).await, Reply::ok());
+            sleep(Duration::from_secs(1)).await;
+
+            // The two others have had a coordinator of their own, which wrote the key again.
+            let first = node(0);
+            let cell = first.replica().cell(lost, &row).unwrap();
+            let mut missed = cell.versions()[0].clone();
+            missed.dot = Dot::new(ActorId(77), 1);
+            let change = RowChange {
+                new: [missed].into_iter().collect(),
+                superseded: cell.dots().collect(),
+            };
+            let delta = Delta::of_row(lost, row.clone(), change);
+            let theirs = first
+                .replica()
+                .terms()
+                .latest(lost.partition)
+                .next(world.id(1));
+            for other in [node(1), node(2)] {
+                other
+                    .replica()
+                    .terms()
+                    .adopt(lost.partition, theirs)
+                    .unwrap();
+                other.replica().apply(&delta, 0, false).unwrap();
+            }
+
+            first.coordinator.terms.revoke_authority(pulled.partition);
+            let claim_again = async {
+                first
+                    .replica()
+                    .terms()
+                    .adopt(lost.partition, theirs)
+                    .unwrap();
+                first.coordinator.terms.claim(&[lost.partition]).await
+            };
+            let regions = [lost, pulled];
+            let flush = first.coordinator.clear_here(&regions, None);
+            assert_eq!(tokio::join!(biased; flush, claim_again).0, Ok(()));
+            sleep(Duration::from_secs(5)).await;
+            assert_eq!(send(&world, 1, &format!("GET {key}")).await, Reply::Nil);
+            world.end();
         });
     }
 }

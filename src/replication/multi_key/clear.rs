@@ -113,15 +113,15 @@ impl Coordinator {
         let mut left = known;
         for tried in 0.. {
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
-            match self.syncs.catch_up(&left, true).await {
+            let whole = match self.syncs.catch_up(&left, true).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
                 Err(_) if Instant::now() < deadline => {
                     self.terms.step_back(tried).await;
                     continue;
                 }
                 caught_up => caught_up?,
-            }
-            left = self.clear_once(&left, deadline).await?;
+            };
+            left = self.clear_once(&left, &whole, deadline).await?;
             if left.is_empty() {
                 break;
             }
@@ -163,10 +163,12 @@ impl Coordinator {
         successors.into_iter().map(ask).collect()
     }
 
-    /// Clears regions that this node has caught up with; answers those of which it was deposed meanwhile.
+    /// Clears regions that this node has caught up with, each for its term in `whole`; answers those of which it was
+    /// deposed meanwhile, even if it has claimed them again: a clear hides only what is here.
     async fn clear_once(
         self: &Arc<Self>,
         regions: &[Region],
+        whole: &BTreeMap<Region, Term>,
         deadline: Instant,
     ) -> Result<Vec<Region>, String> {
         let mut clearing = Vec::new();
@@ -180,7 +182,10 @@ impl Coordinator {
                 .terms
                 .held(region.partition)
                 .map(|granted_term| granted_term.term);
-            if strict && term.is_none() {
+            if whole
+                .get(region)
+                .map_or(strict, |whole| term != Some(*whole))
+            {
                 deposed.push(*region);
                 continue;
             }
@@ -200,6 +205,9 @@ impl Coordinator {
             match cleared {
                 Some((ticket, (delta, mut fan_out))) => {
                     fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
+                    if let Some(term) = term {
+                        self.doubt_if_deposed(*region, term, &mut fan_out);
+                    }
                     clearing.push(Clearing {
                         delta,
                         under,

@@ -14,7 +14,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 
 use super::throttle::Work;
-use crate::base::id::{NodeId, Partition, Region};
+use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::causality::Dot;
 use crate::cluster::OUTLOOKS;
 use crate::env::{CallError, blocking};
@@ -135,17 +135,26 @@ impl Syncs {
     /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes, and a
     /// clear would leave them. For a clear (`claims`) it claims a term first. In a sloppy quorum
     /// any reachable replica will do.
-    pub async fn catch_up(&self, regions: &[Region], claims: bool) -> Result<(), String> {
+    ///
+    /// Returns the term for which each region is whole, where there is one. The node may hold a later term by then,
+    /// for which it has pulled nothing.
+    pub async fn catch_up(
+        &self,
+        regions: &[Region],
+        claims: bool,
+    ) -> Result<BTreeMap<Region, Term>, String> {
         let strict = regions
             .iter()
             .any(|region| self.core.quorums.is_strict(region.db));
-        let lacking: Vec<Region> = regions
-            .iter()
-            .copied()
-            .filter(|region| !self.terms.is_authoritative_in(*region))
-            .collect();
+        let (mut whole, mut lacking) = (BTreeMap::new(), Vec::new());
+        for region in regions {
+            match self.terms.authoritative_in(&self.core.view.load(), *region) {
+                Some(term) => drop(whole.insert(*region, term)),
+                None => lacking.push(*region),
+            }
+        }
         if lacking.is_empty() {
-            return Ok(());
+            return Ok(whole);
         }
         let catching_up: BTreeSet<Partition> =
             lacking.iter().map(|region| region.partition).collect();
@@ -162,12 +171,16 @@ impl Syncs {
         };
         match self.core.within(None, self.core.timeout * 5, pulling).await {
             Ok((true, holds)) => {
-                holds.into_iter().for_each(|(partition, granted_term)| {
-                    self.terms.set_authoritative(partition, granted_term.term)
-                });
-                Ok(())
+                let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
+                whole.extend(lacking.iter().filter_map(claimed));
+                for (partition, GrantedTerm { term, granted, .. }) in &holds {
+                    if self.terms.binds_pending_owners(*partition, granted) {
+                        self.terms.set_authoritative(*partition, *term);
+                    }
+                }
+                Ok(whole)
             }
-            Ok((false, _)) if !strict => Ok(()),
+            Ok((false, _)) if !strict => Ok(whole),
             Ok((false, _)) => Err(behind("too few replicas answered")),
             Err(_) => Err(behind("there is too much to pull")),
         }
