@@ -287,10 +287,8 @@ impl CatchUp {
                 .filter(|peer| granted_term.granted.contains(peer))
                 .collect();
             let terms = &self.core.coordinator.terms;
-            if terms.is_enough(*partition, &granted)
-                && terms.binds_pending_owners(*partition, &granted_term.granted)
-            {
-                terms.set_authoritative(*partition, granted_term.term);
+            if terms.is_enough(*partition, &granted) {
+                terms.set_authoritative(*partition, granted_term);
             }
         }
     }

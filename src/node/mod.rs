@@ -180,11 +180,9 @@ impl Node {
         if alone {
             coordinator.replica.identity().prove();
             let partitions = coordinator.replica.partitions();
-            partitions.iter().for_each(|at| {
-                coordinator
-                    .terms
-                    .set_authoritative(at, coordinator.replica.terms().latest(at))
-            });
+            partitions
+                .iter()
+                .for_each(|at| coordinator.terms.set_authoritative_alone(at));
         }
         let core = NodeCore::new(me, coordinator, env, options, alone);
         let liveness = Liveness::new(&core, &watch);

@@ -98,7 +98,7 @@ impl Coordinator {
         let regions: Vec<Region> = (0..self.databases).flat_map(of_db).collect();
         self.check_speaks_for(&regions)?;
         self.syncs
-            .catch_up(&regions, false)
+            .catch_up(&regions)
             .await
             .map_err(ExportError::Refused)?;
         let mut open = self.feeds.open.lock();

@@ -113,7 +113,7 @@ impl Coordinator {
         let mut left = known;
         for tried in 0.. {
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
-            let whole = match self.syncs.catch_up(&left, true).await {
+            let whole = match self.syncs.claim_and_catch_up(&left).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
                 Err(_) if Instant::now() < deadline => {
                     self.terms.step_back(tried).await;

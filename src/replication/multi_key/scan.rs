@@ -282,7 +282,7 @@ impl Coordinator {
         of: Option<Kind>,
     ) -> Result<KeyPage, String> {
         let _pinned = self.syncs.pin(&[region]);
-        self.syncs.catch_up(&[region], false).await?;
+        self.syncs.catch_up(&[region]).await?;
         let now = self.env.now_ms();
         if self.replica.tally(region).keys == 0 {
             return Ok((Vec::new(), None));
@@ -396,7 +396,7 @@ impl Coordinator {
             .check_sound()
             .map_err(|fault| fault.to_string())?;
         let _pinned = self.syncs.pin(regions);
-        self.syncs.catch_up(regions, false).await?;
+        self.syncs.catch_up(regions).await?;
         let known = regions.iter().filter(|region| self.replica.knows(**region));
         Ok(known.fold(Tally::default(), |mut sum, region| {
             sum.add(&self.replica.tally(*region));

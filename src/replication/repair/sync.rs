@@ -132,20 +132,25 @@ impl Syncs {
     }
 
     /// Prepares commands over whole regions. Where this node coordinates but is not authoritative,
-    /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes, and a
-    /// clear would leave them. For a clear (`claims`) it claims a term first. In a sloppy quorum
-    /// any reachable replica will do.
+    /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes. In a
+    /// sloppy quorum any reachable replica will do.
+    pub async fn catch_up(&self, regions: &[Region]) -> Result<(), String> {
+        let term_of = |region| self.terms.authoritative_in(&self.core.view.load(), region);
+        let mut lacking = regions.to_vec();
+        lacking.retain(|region| term_of(*region).is_none());
+        let no_claim = |_| std::future::ready(BTreeMap::new());
+        self.pull_after(no_claim, &lacking, regions).await.map(drop)
+    }
+
+    /// Prepares a clear: like [`Syncs::catch_up`], but claims a term before it pulls, or the clear would leave what another
+    /// coordinator acknowledges meanwhile.
     ///
     /// Returns the term for which each region is whole, where there is one. The node may hold a later term by then,
     /// for which it has pulled nothing.
-    pub async fn catch_up(
+    pub async fn claim_and_catch_up(
         &self,
         regions: &[Region],
-        claims: bool,
     ) -> Result<BTreeMap<Region, Term>, String> {
-        let strict = regions
-            .iter()
-            .any(|region| self.core.quorums.is_strict(region.db));
         let (mut whole, mut lacking) = (BTreeMap::new(), Vec::new());
         for region in regions {
             match self.terms.authoritative_in(&self.core.view.load(), *region) {
@@ -153,34 +158,43 @@ impl Syncs {
                 None => lacking.push(*region),
             }
         }
-        if lacking.is_empty() {
-            return Ok(whole);
+        let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
+        let holds = self.pull_after(claim, &lacking, regions).await?;
+        let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
+        whole.extend(lacking.iter().filter_map(claimed));
+        for (partition, granted_term) in &holds {
+            self.terms.set_authoritative(*partition, granted_term);
         }
-        let catching_up: BTreeSet<Partition> =
+        Ok(whole)
+    }
+
+    /// Runs `claim` for the partitions of `lacking`, pulls them, and returns the terms for which enough was pulled. Too
+    /// few answers are an error only if one of the command's `regions` is strict.
+    async fn pull_after<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
+        &self,
+        claim: impl FnOnce(Vec<Partition>) -> Claiming,
+        lacking: &[Region],
+        regions: &[Region],
+    ) -> Result<BTreeMap<Partition, GrantedTerm>, String> {
+        if lacking.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let strict = regions
+            .iter()
+            .any(|region| self.core.quorums.is_strict(region.db));
+        let partitions: BTreeSet<Partition> =
             lacking.iter().map(|region| region.partition).collect();
-        let catching_up: Vec<Partition> = catching_up.into_iter().collect();
+        let partitions: Vec<Partition> = partitions.into_iter().collect();
         let behind = |why: &str| format!("this node has not caught up with the others: {why}");
+        let claiming = claim(partitions.clone());
         let pulling = async {
-            let holds = if claims {
-                self.terms.claim(&catching_up).await
-            } else {
-                BTreeMap::new()
-            };
-            let enough = self.pull_from_enough(&catching_up, &lacking, &holds).await;
+            let holds = claiming.await;
+            let enough = self.pull_from_enough(&partitions, lacking, &holds).await;
             (enough, holds)
         };
         match self.core.within(None, self.core.timeout * 5, pulling).await {
-            Ok((true, holds)) => {
-                let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
-                whole.extend(lacking.iter().filter_map(claimed));
-                for (partition, GrantedTerm { term, granted, .. }) in &holds {
-                    if self.terms.binds_pending_owners(*partition, granted) {
-                        self.terms.set_authoritative(*partition, *term);
-                    }
-                }
-                Ok(whole)
-            }
-            Ok((false, _)) if !strict => Ok(whole),
+            Ok((true, holds)) => Ok(holds),
+            Ok((false, _)) if !strict => Ok(BTreeMap::new()),
             Ok((false, _)) => Err(behind("too few replicas answered")),
             Err(_) => Err(behind("there is too much to pull")),
         }

@@ -358,7 +358,7 @@ impl Coordinator {
             .unwrap_or(writing.deadline);
         if self.view.load().is_proxy(writing.region) {
             // It never is authoritative here: owners that are not ready have to be asked each time.
-            let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region], false)).await;
+            let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
             return;
         }
         while !self.terms.is_authoritative_in(writing.region) && Instant::now() < latest {

@@ -161,9 +161,20 @@ impl HeldTerms {
         (self.core.replica.terms().latest(partition) == term).then_some(term)
     }
 
-    /// Marks this node as authoritative: it has pulled `partition` from the owners since they
-    /// granted `term`. That gives no authority if a later term has become known.
-    pub fn set_authoritative(&self, partition: Partition, term: Term) {
+    /// Marks this node as authoritative: it has pulled `partition` from the owners since they granted its term. That gives
+    /// no authority if a later term has become known, or if too few pending owners have granted it.
+    pub fn set_authoritative(&self, partition: Partition, granted_term: &GrantedTerm) {
+        if self.binds_pending_owners(partition, &granted_term.granted) {
+            self.take_authority(partition, granted_term.term);
+        }
+    }
+
+    /// Marks a node that is alone as authoritative: it has nobody to ask.
+    pub fn set_authoritative_alone(&self, partition: Partition) {
+        self.take_authority(partition, self.core.replica.terms().latest(partition));
+    }
+
+    fn take_authority(&self, partition: Partition, term: Term) {
         self.with(partition, |place| {
             let granted_term = place
                 .granted_term
