@@ -9,7 +9,6 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::clients::ask;
-use super::env::EPOCH_MS;
 use super::world::{Crash, World};
 use crate::base::codec::Reader;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -239,14 +238,15 @@ pub fn survives_a_restart(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether anything stored expires within `time`, or has expired.
+/// Whether anything stored expires within `time`, or has expired, by its owner's clock.
 pub fn ends_within(world: &World, time: Duration) -> Result<bool, String> {
-    let until = EPOCH_MS + world.net.now_ms() + time.as_millis() as u64;
-    let owned = regions(world)?;
-    let mut tallies = owned
+    let ends = |region: Region, owner: &Node| {
+        let until = owner.coordinator.env.now_ms() + time.as_millis() as u64;
+        (1..=until).contains(&owner.replica().tally(region).next_deadline)
+    };
+    Ok(regions(world)?
         .iter()
-        .flat_map(|(region, owners)| owners.iter().map(|owner| owner.replica().tally(*region)));
-    Ok(tallies.any(|tally| (1..=until).contains(&tally.next_deadline)))
+        .any(|(region, owners)| owners.iter().any(|owner| ends(*region, owner))))
 }
 
 /// Whether every node lists and counts exactly the keys that are there.

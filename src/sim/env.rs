@@ -22,7 +22,7 @@ use crate::env::{CallError, Env};
 use crate::peer::{Request, Response};
 
 /// Wall time when a run begins: late enough for clocks that are far behind.
-pub(super) const EPOCH_MS: u64 = 1_700_000_000_000;
+const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A wall clock with an offset and a drift, which jumps on request. It outlives its node.
 #[derive(Debug)]

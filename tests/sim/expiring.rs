@@ -211,3 +211,17 @@ fn persist_and_wipe(wiped: usize) {
         cluster.world.end();
     });
 }
+
+/// A run counts keys only when none is about to expire, and its clocks may be far ahead by then.
+#[test]
+fn the_checks_judge_deadlines_by_the_clocks_of_the_nodes() {
+    simulate(async {
+        let world = started(config(3, 3, 4), 1).await;
+        (0..3).for_each(|at| world.set_clock(at, 3_600_000));
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(send(&world, 0, Db(0), "SET k v PX 3000").await, Reply::ok());
+        let ends_within = |seconds| check::ends_within(&world, Duration::from_secs(seconds));
+        assert_eq!((ends_within(1), ends_within(4)), (Ok(false), Ok(true)));
+        world.end();
+    });
+}
