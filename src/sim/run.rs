@@ -316,8 +316,12 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             let shown = Visible::of(cell.versions(), 0)
                 .map(|visible| visible.text())
                 .unwrap_or_default();
-            // What a coordinator has left behind when it died may be beside it.
-            let exact = config.all_follow() && config.faults.nobody_ends();
+            // A write of unknown outcome stays beside it if its term is not known: a node that died has forgotten it,
+            // and one of the first release records none.
+            let is_unknown = |op: &Op| op.outcome == Outcome::Unknown;
+            let exact = config.all_follow()
+                && config.faults.nobody_ends()
+                && (config.earlier == 0 || !ops.iter().any(is_unknown));
             if exact {
                 check_shown(ops, shown.whole())
             } else {

@@ -59,8 +59,8 @@ fn cut_off_second(cluster: &Cluster) {
     }
 }
 
-/// The second owner, cut off, writes under its term: nobody else gets that value, and no client is told that it is there.
-fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
+/// A write of `k` that has seen no other value.
+fn unacknowledged(like: Version) -> Delta {
     let lost = Version {
         dot: Dot::new(ActorId(77), 1),
         payload: Payload::Value(Value::plain("unacknowledged".into())),
@@ -70,7 +70,12 @@ fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
         new: [lost].into_iter().collect(),
         ..RowChange::default()
     };
-    let delta = Delta::of_row(REGION, RowKey::head(REGION.db, b"k"), change);
+    Delta::of_row(REGION, RowKey::head(REGION.db, b"k"), change)
+}
+
+/// The second owner, cut off, writes under its term: nobody else gets that value, and no client is told that it is there.
+fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
+    let delta = unacknowledged(like);
     cluster.node(1).replica().apply(&delta, 0, false).unwrap();
     cluster.node(1).coordinator.note_written(&delta, term);
 }
@@ -195,6 +200,62 @@ fn an_owner_does_not_vouch_for_the_terms_of_values_that_it_has_pulled() {
                 cluster.world.rests(Duration::from_secs(60)).await.unwrap();
                 assert_eq!(told(3), None);
             }
+            cluster.world.end();
+        });
+    }
+}
+
+/// Gives every owner a value beside an acknowledged one, under no known term. Its stamp is later, so reads show it.
+async fn put_beside_acknowledged(cluster: &Cluster) -> Delta {
+    assert_eq!(
+        cluster.ask(0, STRICT, "SET k acknowledged").await,
+        Reply::ok()
+    );
+    sleep(Duration::from_millis(100)).await;
+    let delta = unacknowledged(first_write(cluster).await);
+    for place in 0..3 {
+        let node = cluster.node(place);
+        node.replica().apply(&delta, 0, false).unwrap();
+    }
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(cluster.siblings("k"), 2);
+    delta
+}
+
+#[test]
+fn a_coordinator_that_has_forgotten_terms_removes_a_deposed_value_on_the_word_of_enough_others() {
+    for seed in 0..5 {
+        simulate(async {
+            let cluster = Cluster::start(3, seed).await;
+            let deposed = put_beside_acknowledged(&cluster).await;
+            cluster.kill(0);
+            cluster.revive(0);
+            cluster.heal().await;
+            let second = cluster.node(1);
+            second.coordinator.note_written(&deposed, Term::NONE);
+            cluster.insist(0, STRICT, "APPEND k !").await;
+            assert_eq!(cluster.ask(0, STRICT, "GET k").await, bulk("acknowledged!"));
+            cluster.world.end();
+        });
+    }
+}
+
+/// Such an owner may have built on either value under a term that nobody else knows.
+#[test]
+fn no_value_is_removed_as_deposed_while_an_owner_runs_the_first_release() {
+    for (earlier, values) in [(0, 1), (1, 2)] {
+        simulate(async {
+            let mut config = config(3, 3, 1);
+            config.earlier = earlier;
+            let cluster = Cluster::of(config, 0).await;
+            let deposed = put_beside_acknowledged(&cluster).await;
+            for place in 0..3 {
+                let node = cluster.node(place);
+                node.coordinator.note_written(&deposed, Term::NONE);
+            }
+            assert_eq!(cluster.insist(0, STRICT, "SET k v NX").await, Reply::Nil);
+            cluster.heal().await;
+            assert_eq!(cluster.siblings("k"), values);
             cluster.world.end();
         });
     }

@@ -367,7 +367,10 @@ impl Coordinator {
             let dots: Vec<Dot> = values.iter().map(|version| version.dot).collect();
             let terms = match self.ask_for_terms(region, &dots).await {
                 Told::Terms(terms) => terms,
-                Told::Forgotten => continue,
+                Told::Forgotten => {
+                    tracing::trace!(%region, ?dots, "several values stay, since their terms are unknown");
+                    continue;
+                }
                 Told::TooFew => return Ok(false),
             };
             let latest = terms.iter().copied().max().unwrap_or(Term::NONE);
