@@ -232,10 +232,13 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
     let end = Instant::now() + timeout;
     loop {
         sleep(world.config.options.sync_interval).await;
-        match check::converged(world).and_then(|()| check::given_back(world)) {
+        // An idle coordinator may have learned of a later term only by the writes above, and must claim again.
+        let at_rest = check::converged(world)
+            .and_then(|()| check::given_back(world))
+            .and_then(|()| check::agree(world));
+        match at_rest {
             Ok(()) => {
                 check::sound(world)?;
-                check::agree(world)?;
                 // What ends between two looks is counted by one and not by the other.
                 let end = Instant::now() + 2 * rest;
                 while check::ends_within(world, rest)? && Instant::now() < end {
