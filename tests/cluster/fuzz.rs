@@ -6,7 +6,7 @@
 
 use std::io::{ErrorKind, Write};
 use std::net::Shutdown;
-use std::sync::mpsc;
+use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Instant;
 
@@ -375,11 +375,13 @@ impl Author {
     }
 
     fn spec(&mut self) -> &'static Spec {
-        let all: Vec<&Spec> = everything()
-            .filter(|spec| !LEFT_OUT.contains(&full_name(spec).as_str()))
-            .collect();
+        static ALL: LazyLock<Vec<&Spec>> = LazyLock::new(|| {
+            everything()
+                .filter(|spec| !LEFT_OUT.contains(&full_name(spec).as_str()))
+                .collect()
+        });
         loop {
-            let spec = *self.rng.pick(&all).unwrap();
+            let spec = *self.rng.pick(&ALL).unwrap();
             if !SELDOM.contains(&full_name(spec).as_str()) || self.rng.chance(0.05) {
                 return spec;
             }

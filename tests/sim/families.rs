@@ -62,7 +62,7 @@ fn must_see(plant: Plant, families: &str, likely: &[u64]) {
 
 #[test]
 fn clients_of_every_type_see_what_is_done_twice() {
-    must_see(Plant::ForwardedTwice, "kghzpxy", &[1, 9, 40, 48, 50, 637]);
+    must_see(Plant::ForwardedTwice, "kghzpxy", &[9, 40, 48, 50, 346]);
 }
 
 /// Only queues show this bug to clients: an element that was taken is handed out again.
@@ -73,7 +73,11 @@ fn clients_of_queues_see_what_was_replaced_and_stays() {
 
 #[test]
 fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
-    must_see(Plant::AcknowledgedUnapplied, "kghzpxy", &[123, 147, 537]);
+    must_see(
+        Plant::AcknowledgedUnapplied,
+        "kghzpxy",
+        &[123, 147, 165, 274, 528],
+    );
 }
 
 #[test]

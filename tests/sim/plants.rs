@@ -18,12 +18,11 @@ const SEEDS_TO_FIND: u64 = 1000;
 
 /// Seeds that are tried first for bugs that few seeds show. That only saves time: where one no longer does, the others are tried.
 const LIKELY: &[(Plant, u64)] = &[
-    (Plant::ClockAfterTrees, 322),
-    (Plant::ClearUnheard, 977),
+    (Plant::ClearUnheard, 420),
     (Plant::WipeUnnoticed, 378),
     (Plant::AmnesiaIgnored, 942),
-    (Plant::LayoutUnheard, 202),
-    (Plant::NewOwnersUntold, 257),
+    (Plant::LayoutUnheard, 94),
+    (Plant::NewOwnersUntold, 254),
     (Plant::OneNForAll, 1163),
     (Plant::RemovedHeard, 191),
     (Plant::BatchUnapplied, 81),
@@ -31,7 +30,7 @@ const LIKELY: &[(Plant, u64)] = &[
     (Plant::LeaseKeptOverLayouts, 378),
     (Plant::TwoCoordinators, 901),
     (Plant::SilenceIsConsent, 125),
-    (Plant::DotsReused, 175),
+    (Plant::FormerOwnersForget, 119),
     (Plant::HeldInWordOnly, 94),
 ];
 

@@ -384,21 +384,24 @@ mod tests {
     fn a_table_is_scanned_as_many_elements_at_a_time_as_count_says_and_each_comes_once() {
         let mut replica = TestReplica::new(1);
         let kinds = [
-            ("SADD k M", "SSCAN", 1),
-            ("HSET k M value", "HSCAN", 2),
-            ("ZADD k 1 M", "ZSCAN", 2),
+            ("SADD", "M", "SSCAN", 1),
+            ("HSET", "M value", "HSCAN", 2),
+            ("ZADD", "1 M", "ZSCAN", 2),
         ];
         let cases = kinds
             .into_iter()
             .flat_map(|kind| [(kind, 100, 100), (kind, 1_000, 5)]);
-        for ((add, scan, parts), size, width) in cases {
+        for ((add, element, scan, parts), size, width) in cases {
             replica.run("DEL k");
             let members: Vec<String> = (0..size)
                 .map(|number| format!("m{number:0width$}"))
                 .collect();
-            members.iter().for_each(|member| {
-                assert_eq!(replica.run(&add.replace('M', member)), Reply::Int(1))
-            });
+            let elements: Vec<String> = members
+                .iter()
+                .map(|member| element.replace('M', member))
+                .collect();
+            let added = replica.run(&format!("{add} k {}", elements.join(" ")));
+            assert_eq!(added, Reply::Int(size));
             let mut cursor = Bytes::from_static(b"0");
             let mut seen = Vec::new();
             for _ in 0..size / 10 {
