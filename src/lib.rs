@@ -1,7 +1,7 @@
 //! redynamo: Amazon's Dynamo (SOSP 2007), rebuilt as a drop-in Redis.
 //!
 //! This page is the tour: the rooms in the order in which a request passes through them. `docs/architecture.md` is the
-//! map, `docs/causality.md` the specification; `tests/tidy.rs` holds the order in which rooms may know of each other.
+//! map, `docs/causality.md` the specification; `tests/tidy` holds the order in which rooms may know of each other.
 //!
 //! # A request
 //!
@@ -55,7 +55,6 @@ pub mod resp;
 pub mod ring;
 pub mod runtime;
 pub mod server;
-#[cfg(feature = "sim")]
 pub mod sim;
 pub mod storage;
 pub mod tls;

@@ -25,7 +25,7 @@
 //! was removed. Where all new owners are removed others take their places ([`Course`]), and old
 //! ones stay in force until those hold what there is.
 //!
-//! Everything merges: in any order, however often (the laws are tested below). The experiment is `tests/causality`'s.
+//! Everything merges: in any order, however often (the laws are tested below). The experiment is `tests/library/causality`'s.
 //!
 //! A quorum of members would not do in place of all: a member that slept through the change could go on with the old
 //! layout. Every command holds a reference to the ownership epoch in which it began, which is how a member knows that earlier

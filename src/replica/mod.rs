@@ -68,7 +68,6 @@ pub use self::intake::{Intake, IntakeGate};
 pub use self::long_work::{LongWork, ROW_BYTES};
 pub use self::new_siblings::NewSiblings;
 pub use self::open::{Options, ReplicaOpenError};
-#[cfg(feature = "sim")]
 pub use self::pages::load_stored;
 pub use self::pages::{NewBlob, Pages, Prepared};
 use self::policy_switch::PolicySwitch;

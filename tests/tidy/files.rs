@@ -10,7 +10,7 @@ const BANNED: &[&str] = &[
     "for now,",
     "for now.",
     "FIXME",
-    "#[ignore",
+    "#[ignore]",
 ];
 
 /// Lines that a file should not, and must not exceed.

@@ -79,9 +79,15 @@ fn without_comment(line: &str) -> &str {
     if line.contains("://") { line } else { code }
 }
 
+/// The top of the repository.
+pub fn root() -> &'static Path {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    package.ancestors().nth(2).unwrap()
+}
+
 /// Every file of ours that is written in Rust or Python.
 pub fn sources() -> Vec<Source> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = root();
     let mut files = Vec::new();
     for room in ["src", "tests", "benches"] {
         collect(&root.join(room), &mut files);

@@ -52,7 +52,6 @@ impl FrozenPages {
 }
 
 /// Makes the paged texts of a cell whole, from nothing but the store that it is in now.
-#[cfg(feature = "sim")]
 pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result<(), Fault> {
     if !cell.has_large() {
         return Ok(());

@@ -32,7 +32,6 @@ use parking_lot::Mutex;
 pub use self::blob::NewBlob;
 use self::blob::{Blob, BlobStore, BlobTable};
 pub(super) use self::frozen::FrozenPages;
-#[cfg(feature = "sim")]
 pub use self::frozen::load_stored;
 use self::layout::{PageRows, PageSource};
 pub(super) use self::paging::PageChanges;

@@ -166,7 +166,6 @@ impl Transfers {
     }
 
     /// All bytes of a loan, for an observer.
-    #[cfg(feature = "sim")]
     pub fn lent(&self, loan: Loan) -> Option<Bytes> {
         load_open(&self.loans.to_read(loan.number)?.text).ok()
     }

@@ -1,0 +1,606 @@
+//! redis-rs against real nodes: one by itself, each of three by `redynamo local`, and all of them in cluster mode.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io::{BufRead, BufReader};
+use std::net::{Ipv4Addr, TcpListener};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use redis::{
+    AsyncCommands, Client, Commands, Connection, ErrorKind, ProtocolVersion, RedisResult,
+    ServerErrorKind,
+};
+use tempfile::TempDir;
+
+/// More than any step takes on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What a node is called that joins the others.
+const JOINED: &str = "joined";
+
+/// The first and last of some slots, and the node that answers for them: its host, port and id.
+type Run = (u16, u16, (String, u16, String, redis::Value));
+
+/// Nodes that end with the test: they stop when their standard input closes.
+struct Nodes {
+    process: Child,
+    /// Dropped first.
+    _lifeline: Option<ChildStdin>,
+    ports: Vec<u16>,
+    /// Ports of cluster mode; none of a node by itself.
+    modes: Vec<u16>,
+    _dir: TempDir,
+}
+
+impl Nodes {
+    fn one(words: &[&str]) -> Nodes {
+        Nodes::start(1, |command| {
+            command.args(["--exit-with-stdin", "yes"]).args(words)
+        })
+    }
+
+    fn three() -> Nodes {
+        Nodes::start(3, |command| command)
+    }
+
+    /// Addresses that a cluster client begins with.
+    fn cluster(&self) -> Vec<String> {
+        self.modes
+            .iter()
+            .map(|port| format!("redis://127.0.0.1:{port}/"))
+            .collect()
+    }
+
+    /// Ends a node as if its machine had gone.
+    fn kill(&self, node: usize) {
+        let mut connection = connect(self.ports[node], ProtocolVersion::RESP2);
+        let info: redis::InfoDict = redis::cmd("INFO")
+            .arg("server")
+            .query(&mut connection)
+            .unwrap();
+        let id: String = info.get("process_id").unwrap();
+        assert!(
+            Command::new("kill")
+                .args(["-KILL", &id])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+
+    /// One node more, which owns its part when this returns.
+    fn join(&self) -> Nodes {
+        let peer = format!("127.0.0.1:{}", self.ports[0] + 10_000);
+        let mode = free_ports(1).to_string();
+        let words = [
+            "--join",
+            &peer,
+            "--cluster-port",
+            &mode,
+            "--node-name",
+            JOINED,
+        ];
+        let mut joined = None;
+        self.change_layout(|| joined = Some(Nodes::one(&words)));
+        joined.unwrap()
+    }
+
+    /// Tells a node what to do with the one that has joined, such as to leave, and waits until it is done.
+    fn tell(&self, order: &str) {
+        let mut connection = connect(self.ports[0], ProtocolVersion::RESP2);
+        self.change_layout(|| redis::cmd(order).arg(JOINED).exec(&mut connection).unwrap());
+    }
+
+    /// Runs `change`, and waits until the new layout is in force.
+    fn change_layout(&self, change: impl FnOnce()) {
+        let before = self.layout().0;
+        change();
+        let deadline = Instant::now() + TIMEOUT;
+        while !matches!(self.layout(), (version, true) if version > before) {
+            assert!(Instant::now() < deadline, "the layout does not change");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// The version of the layout that is in force, and whether nothing is about to change it.
+    fn layout(&self) -> (i64, bool) {
+        let mut connection = connect(self.ports[0], ProtocolVersion::RESP3);
+        let layout: HashMap<String, redis::Value> =
+            redis::cmd("DYNAMO.LAYOUT").query(&mut connection).unwrap();
+        (
+            redis::from_redis_value_ref(&layout["version"]).unwrap(),
+            layout["change"] == redis::Value::Nil,
+        )
+    }
+
+    /// Which slots belong to which node, once all of them have some.
+    fn slots(&self, connection: &mut Connection) -> Vec<Run> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let slots: Vec<Run> = redis::cmd("CLUSTER")
+                .arg("SLOTS")
+                .query(connection)
+                .unwrap();
+            if self
+                .modes
+                .iter()
+                .all(|mode| slots.iter().any(|(.., (_, port, ..))| port == mode))
+            {
+                return slots;
+            }
+            assert!(Instant::now() < deadline, "a node answers for no slot");
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    fn start(count: u16, words: impl FnOnce(&mut Command) -> &mut Command) -> Nodes {
+        let base = free_ports(count);
+        let modes = free_ports(count);
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
+        if count > 1 {
+            command.args([
+                "local",
+                &count.to_string(),
+                "--cluster-port",
+                &modes.to_string(),
+            ]);
+        }
+        command.args([
+            "--port",
+            &base.to_string(),
+            "--dir",
+            dir.path().to_str().unwrap(),
+            "--admin-port",
+            "off",
+        ]);
+        words(&mut command)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut process = command.spawn().unwrap();
+        let lifeline = process.stdin.take();
+        let said = BufReader::new(process.stdout.take().unwrap());
+        let ready = if count > 1 {
+            "nodes are ready"
+        } else {
+            "Ready to accept connections"
+        };
+        let mut lines = said.lines().map_while(Result::ok);
+        assert!(
+            lines.any(|line| line.contains(ready)),
+            "the nodes ended before they were ready"
+        );
+        // The output must be drained, or the nodes block.
+        std::thread::spawn(move || lines.for_each(drop));
+        let modes = if count > 1 {
+            (modes..modes + count).collect()
+        } else {
+            Vec::new()
+        };
+        let nodes = Nodes {
+            process,
+            _lifeline: lifeline,
+            ports: (base..base + count).collect(),
+            modes,
+            _dir: dir,
+        };
+        nodes.await_each_other();
+        nodes
+    }
+
+    /// Waits until every node knows that all of them are there.
+    fn await_each_other(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        let all = i64::try_from(self.ports.len()).unwrap();
+        for port in &self.ports {
+            while !written_by_all(*port, all).unwrap_or(true) {
+                assert!(
+                    Instant::now() < deadline,
+                    "the nodes do not find each other"
+                );
+                std::thread::sleep(Duration::from_millis(20));
+            }
+        }
+    }
+
+    fn connections(&self) -> Vec<Connection> {
+        let both = |port: &u16| {
+            [
+                connect(*port, ProtocolVersion::RESP2),
+                connect(*port, ProtocolVersion::RESP3),
+            ]
+        };
+        self.ports.iter().flat_map(both).collect()
+    }
+}
+
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        // `local` stops its nodes when it is told to; a node by itself likewise.
+        let told = Command::new("kill")
+            .args(["-TERM", &self.process.id().to_string()])
+            .status();
+        if told.is_err() {
+            let _ = self.process.kill();
+        }
+        let _ = self.process.wait();
+    }
+}
+
+/// Whether a write that all nodes must have is done; nothing where a password is wanted first.
+fn written_by_all(port: u16, all: i64) -> Option<bool> {
+    let mut connection = connect(port, ProtocolVersion::RESP2);
+    let done: RedisResult<()> = redis::cmd("DYNAMO.WITH")
+        .arg("W")
+        .arg(all)
+        .arg("SET")
+        .arg(format!("there:{port}"))
+        .arg(1)
+        .query(&mut connection);
+    match done {
+        Err(error) if error.code() == Some("NOAUTH") => None,
+        done => Some(done.is_ok()),
+    }
+}
+
+fn connect(port: u16, protocol: ProtocolVersion) -> Connection {
+    client(port, protocol, "").get_connection().unwrap()
+}
+
+fn client(port: u16, protocol: ProtocolVersion, user: &str) -> Client {
+    let version = if protocol == ProtocolVersion::RESP3 {
+        "?protocol=resp3"
+    } else {
+        ""
+    };
+    Client::open(format!("redis://{user}127.0.0.1:{port}/{version}")).unwrap()
+}
+
+/// The first of `count` ports in a row that are free, for clients and for nodes; nobody else of this program gets them. They
+/// lie below those that the system takes for outgoing connections.
+fn free_ports(count: u16) -> u16 {
+    static NEXT: Mutex<u16> = Mutex::new(0);
+    let mut next = NEXT.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    loop {
+        let first = 10_000 + (std::process::id() % 1_000) as u16 * 12;
+        let base = if (first..22_000).contains(&*next) {
+            *next
+        } else {
+            first
+        };
+        *next = base + count;
+        let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+        if (base..base + count).all(|port| is_free(port) && is_free(port + 10_000)) {
+            return base;
+        }
+    }
+}
+
+/// What each connection is to do, from an empty store.
+fn battery(connection: &mut Connection) -> RedisResult<()> {
+    let _: () = redis::cmd("FLUSHALL").query(connection)?;
+    let _: () = connection.set("key", "value")?;
+    assert_eq!(connection.get::<_, String>("key")?, "value");
+    assert_eq!(connection.get::<_, Option<String>>("absent")?, None);
+    assert!(!connection.set_nx::<_, _, bool>("key", "other")?);
+    assert_eq!(connection.incr::<_, _, i64>("n", 41)?, 41);
+    assert_eq!(connection.decr::<_, _, i64>("n", 1)?, 40);
+    assert_eq!(connection.incr::<_, _, f64>("f", 2.5)?, 2.5);
+    let _: () = connection.mset(&[("a", 1), ("b", 2)])?;
+    assert_eq!(
+        connection.mget::<_, Vec<Option<i64>>>(&["a", "absent", "b"])?,
+        [Some(1), None, Some(2)]
+    );
+    assert!(connection.expire::<_, bool>("a", 100)?);
+    assert!((1..=100).contains(&connection.ttl::<_, i64>("a")?));
+    let bytes: Vec<u8> = (0..=255).chain(*b"\r\n").collect();
+    let _: () = connection.set(&bytes, &bytes)?;
+    assert_eq!(connection.get::<_, Vec<u8>>(&bytes)?, bytes);
+    let (first, second): (i64, String) = redis::pipe()
+        .incr("piped", 1)
+        .get("piped")
+        .query(connection)?;
+    assert_eq!((first, second.as_str()), (1, "1"));
+    assert_eq!(
+        connection
+            .scan_match::<_, String>("[abn]")?
+            .filter_map(Result::ok)
+            .count(),
+        3
+    );
+    let _: () = connection.set("text", "abc")?;
+    let error = connection.incr::<_, _, i64>("text", 1).unwrap_err();
+    assert_eq!(
+        error.kind(),
+        ErrorKind::Server(ServerErrorKind::ResponseError)
+    );
+    assert!(
+        error
+            .to_string()
+            .contains("value is not an integer or out of range"),
+        "{error}"
+    );
+    let settings: HashMap<String, String> = redis::cmd("CONFIG")
+        .arg("GET")
+        .arg("maxmemory-policy")
+        .query(connection)?;
+    assert_eq!(settings["maxmemory-policy"], "noeviction");
+    let info: redis::InfoDict = redis::cmd("INFO").query(connection)?;
+    assert_eq!(
+        info.get::<String>("redis_mode").as_deref(),
+        Some("standalone")
+    );
+    connection
+        .del::<_, i64>(&["key", "absent", "text"])
+        .map(|deleted| assert_eq!(deleted, 2))
+}
+
+#[test]
+fn one_node_serves_redis_rs() {
+    let nodes = Nodes::one(&[]);
+    nodes
+        .connections()
+        .iter_mut()
+        .for_each(|connection| battery(connection).unwrap());
+}
+
+#[test]
+fn every_node_of_three_serves_redis_rs_and_knows_what_the_others_were_told() {
+    let nodes = Nodes::three();
+    let mut connections = nodes.connections();
+    connections
+        .iter_mut()
+        .for_each(|connection| battery(connection).unwrap());
+    let count = connections.len();
+    for n in 0..120 {
+        let _: () = connections[n % count].set(format!("seen:{n}"), n).unwrap();
+        let _: i64 = connections[n % count].incr("counted", 1).unwrap();
+    }
+    for connection in &mut connections {
+        assert_eq!(connection.get::<_, i64>("counted").unwrap(), 120);
+        let keys: Vec<String> = (0..120).map(|n| format!("seen:{n}")).collect();
+        assert_eq!(
+            connection.mget::<_, Vec<usize>>(&keys).unwrap(),
+            (0..120).collect::<Vec<_>>()
+        );
+    }
+}
+
+#[test]
+fn a_password_is_needed_refused_and_accepted() {
+    let nodes = Nodes::one(&["--requirepass", "correct"]);
+    for protocol in [ProtocolVersion::RESP2, ProtocolVersion::RESP3] {
+        assert!(
+            client(nodes.ports[0], protocol, ":wrong@")
+                .get_connection()
+                .is_err()
+        );
+        let mut connection = client(nodes.ports[0], protocol, ":correct@")
+            .get_connection()
+            .unwrap();
+        let _: () = connection.set("k", "v").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn many_tasks_share_one_connection() {
+    let nodes = Nodes::one(&[]);
+    let connection = client(nodes.ports[0], ProtocolVersion::RESP3, "")
+        .get_multiplexed_async_connection()
+        .await
+        .unwrap();
+    let tasks = (0..200).map(|n: i64| {
+        let mut connection = connection.clone();
+        tokio::spawn(async move {
+            let _: () = connection.set(format!("task:{n}"), n).await.unwrap();
+            let _: i64 = connection.incr("tasks", 1).await.unwrap();
+            connection.get::<_, i64>(format!("task:{n}")).await.unwrap()
+        })
+    });
+    for (n, task) in tasks.collect::<Vec<_>>().into_iter().enumerate() {
+        assert_eq!(task.await.unwrap(), i64::try_from(n).unwrap());
+    }
+    assert_eq!(
+        connection.clone().get::<_, i64>("tasks").await.unwrap(),
+        200
+    );
+}
+
+/// What a client saw while it wrote.
+#[derive(Debug, Default)]
+struct Seen {
+    keys: Vec<String>,
+    writes: usize,
+    errors: Vec<String>,
+    longest: Duration,
+    /// The last value of each key that was acknowledged.
+    written: BTreeMap<String, usize>,
+}
+
+impl Seen {
+    /// Nothing yet. Of its keys every third belongs to each of three nodes.
+    fn nothing(nodes: &Nodes) -> Seen {
+        let mut connection = connect(nodes.modes[0], ProtocolVersion::RESP2);
+        let slots = nodes.slots(&mut connection);
+        let mut mode_of = |key: &String| {
+            let slot: u16 = redis::cmd("CLUSTER")
+                .arg("KEYSLOT")
+                .arg(key)
+                .query(&mut connection)
+                .unwrap();
+            slots
+                .iter()
+                .find(|(first, last, _)| (*first..=*last).contains(&slot))
+                .unwrap()
+                .2
+                .1
+        };
+        let mut keys: Vec<Vec<String>> = vec![Vec::new(); nodes.modes.len()];
+        for key in (0..1_000).map(|n| format!("cluster:{n}")) {
+            let mode = mode_of(&key);
+            keys[nodes.modes.iter().position(|known| *known == mode).unwrap()].push(key);
+        }
+        Seen {
+            keys: (0..KEYS).map(|n| keys[n % 3][n / 3].clone()).collect(),
+            ..Seen::default()
+        }
+    }
+
+    fn key(&self, n: usize) -> String {
+        self.keys[n % KEYS].clone()
+    }
+
+    fn note(&mut self, n: usize, began: Instant, result: RedisResult<()>) {
+        self.writes += 1;
+        self.longest = self.longest.max(began.elapsed());
+        match result {
+            Ok(()) => drop(self.written.insert(self.key(n), n)),
+            Err(error) => {
+                // It may have been done or not: the key says nothing any more.
+                self.written.remove(&self.key(n));
+                self.errors.push(error.to_string());
+            }
+        }
+    }
+
+    fn is_harmless(&self, most_errors: usize) {
+        let Seen {
+            errors, longest, ..
+        } = self;
+        eprintln!(
+            "{} writes, {} errors, the longest took {longest:?}",
+            self.writes,
+            errors.len()
+        );
+        assert!(
+            errors.len() <= most_errors,
+            "{} errors: {errors:?}",
+            errors.len()
+        );
+        assert!(
+            *longest < Duration::from_secs(4),
+            "a write took {longest:?}"
+        );
+        assert!(self.written.len() >= 90, "{}", self.written.len());
+    }
+}
+
+/// How many keys a client writes, in turn.
+const KEYS: usize = 99;
+
+/// How long clients write before and after a node's end.
+const BEFORE: Duration = Duration::from_millis(700);
+const AFTER: Duration = Duration::from_secs(4);
+/// The pause between two writes. A client that writes without a pause runs into a dead node many
+/// times before another node can tell it.
+const PACE: Duration = Duration::from_millis(25);
+/// The library does not ask for the slots when a node refuses its connections, but only when another node tells it to: until
+/// then each write for the dead one fails. That so many come in a row, of which every third is for it, is no accident.
+const UNTOLD: usize = 6;
+
+/// One that came a moment too late would own nothing for a second, and the death of another be felt by clients.
+#[test]
+fn nodes_that_start_together_own_their_parts_at_once() {
+    let nodes = Nodes::three();
+    let mut connection = connect(nodes.ports[0], ProtocolVersion::RESP3);
+    for key in (0..30).map(|n| format!("key:{n}")) {
+        let place: HashMap<String, redis::Value> = redis::cmd("DYNAMO.WHERE")
+            .arg(&key)
+            .query(&mut connection)
+            .unwrap();
+        let nodes: Vec<HashMap<String, redis::Value>> =
+            redis::from_redis_value_ref(&place["nodes"]).unwrap();
+        let role = |node: &HashMap<String, redis::Value>| {
+            redis::from_redis_value_ref::<String>(&node["role"]).unwrap()
+        };
+        assert_eq!(
+            nodes.iter().map(role).collect::<Vec<_>>(),
+            ["owner"; 3],
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn a_cluster_client_goes_on_when_a_node_dies() {
+    let nodes = Nodes::three();
+    let mut connection = redis::cluster::ClusterClient::new(nodes.cluster())
+        .unwrap()
+        .get_connection()
+        .unwrap();
+    let mut seen = Seen::nothing(&nodes);
+    let began = Instant::now();
+    let mut killed = false;
+    for n in 0.. {
+        if !killed && began.elapsed() > BEFORE {
+            nodes.kill(2);
+            killed = true;
+        }
+        if began.elapsed() > BEFORE + AFTER && n >= 120 {
+            break;
+        }
+        let one = Instant::now();
+        seen.note(n, one, connection.set(seen.key(n), n));
+        std::thread::sleep(PACE);
+    }
+    seen.is_harmless(UNTOLD);
+    for (key, n) in &seen.written {
+        assert_eq!(connection.get::<_, usize>(key).unwrap(), *n, "{key}");
+    }
+}
+
+#[test]
+fn a_cluster_client_goes_on_while_a_node_joins_is_drained_and_leaves() {
+    let nodes = Nodes::three();
+    let mut connection = redis::cluster::ClusterClient::new(nodes.cluster())
+        .unwrap()
+        .get_connection()
+        .unwrap();
+    let mut seen = Seen::nothing(&nodes);
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            let _joined = nodes.join();
+            nodes.tell("DYNAMO.DRAIN");
+            nodes.tell("DYNAMO.LEAVE");
+        });
+        for n in 0.. {
+            if changes.is_finished() && n >= 120 {
+                break;
+            }
+            let one = Instant::now();
+            seen.note(n, one, connection.set(seen.key(n), n));
+            std::thread::sleep(PACE);
+        }
+    });
+    seen.is_harmless(0);
+    for (key, n) in &seen.written {
+        assert_eq!(connection.get::<_, usize>(key).unwrap(), *n, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_asynchronous_cluster_client_goes_on_when_a_node_dies() {
+    let nodes = Nodes::three();
+    let client = redis::cluster::ClusterClient::new(nodes.cluster()).unwrap();
+    let mut connection = client.get_async_connection().await.unwrap();
+    let mut seen = Seen::nothing(&nodes);
+    let began = Instant::now();
+    let mut killed = false;
+    for n in 0.. {
+        if !killed && began.elapsed() > BEFORE {
+            nodes.kill(2);
+            killed = true;
+        }
+        if began.elapsed() > BEFORE + AFTER && n >= 120 {
+            break;
+        }
+        let one = Instant::now();
+        seen.note(n, one, connection.set(seen.key(n), n).await);
+        tokio::time::sleep(PACE).await;
+    }
+    seen.is_harmless(0);
+    for (key, n) in &seen.written {
+        assert_eq!(connection.get::<_, usize>(key).await.unwrap(), *n, "{key}");
+    }
+}

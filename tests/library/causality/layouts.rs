@@ -1,0 +1,456 @@
+//! Changes of layout as members go through them ([`redynamo::cluster::change`]): every node has its
+//! own copy of what is known, copies merge in any order, and writes and reads take their time while
+//! owners change. What was acknowledged must be read by any node that asks afterwards, whatever
+//! layout it goes by; and every change ends.
+
+use std::collections::BTreeSet;
+
+use redynamo::base::id::{ClusterId, NodeId, Partition};
+use redynamo::base::rng::Rng;
+use redynamo::cluster::{InForce, Layouts, Member, MemberState, Membership, Placement, Subject};
+use redynamo::ring::Partitions;
+
+use super::seeds::{Outcome, holds, is_caught};
+
+const NODES: usize = 6;
+/// Owners at first; the others join.
+const FOUNDERS: usize = 4;
+const KEY: Partition = Partition(0);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rule {
+    Right,
+    /// A node says how far it has come while it still does what it began before.
+    UndrainedSteps,
+    /// New owners say that they hold what they have not pulled.
+    PullsNothing,
+    /// A write needs a quorum of the owners in force alone.
+    OneQuorum,
+    /// A node that does not own a partition any more forgets it while others still read it.
+    DropsEarly,
+    /// A removed node still counts as a future owner.
+    NoReplacementOwners,
+}
+
+#[test]
+fn what_was_acknowledged_is_read_while_layouts_change_and_changes_end() {
+    holds("layout changes", 400, |seed| change(seed, Rule::Right));
+}
+
+#[test]
+fn wrong_ways_through_a_change_are_caught() {
+    for rule in [
+        Rule::UndrainedSteps,
+        Rule::PullsNothing,
+        Rule::OneQuorum,
+        Rule::DropsEarly,
+    ] {
+        is_caught(&format!("layout changes, {rule:?}"), 400, |seed| {
+            change(seed, rule)
+        });
+    }
+}
+
+#[test]
+fn changes_end_although_all_who_were_to_own_something_are_gone_for_good() {
+    holds("layout changes of one copy", 600, |seed| {
+        change_of_one_copy(seed, Rule::Right)
+    });
+    is_caught("layout changes, NobodyInherits", 600, |seed| {
+        change_of_one_copy(seed, Rule::NoReplacementOwners)
+    });
+    is_caught("layout changes of one copy, PullsNothing", 600, |seed| {
+        change_of_one_copy(seed, Rule::PullsNothing)
+    });
+}
+
+struct Node {
+    id: NodeId,
+    knows: Membership,
+    rows: BTreeSet<u32>,
+}
+
+/// A write or a read on its way, by what its coordinator knew when it began.
+struct Doing {
+    by: usize,
+    /// Nothing of it happens before this step.
+    wakes: u64,
+    force: InForce,
+    /// What is written; none for a read.
+    row: Option<u32>,
+    /// For a read: what had been acknowledged when it began.
+    must: BTreeSet<u32>,
+    to_ask: Vec<NodeId>,
+    asked: BTreeSet<NodeId>,
+    found: BTreeSet<u32>,
+}
+
+struct World {
+    rng: Rng,
+    rule: Rule,
+    nodes: Vec<Node>,
+    doing: Vec<Doing>,
+    acknowledged: BTreeSet<u32>,
+    written: u32,
+    /// R and W.
+    quorum: usize,
+    wiped: bool,
+    /// Nodes that are away for good.
+    gone: BTreeSet<NodeId>,
+    /// Steps so far.
+    now: u64,
+}
+
+fn change(seed: u64, rule: Rule) -> Outcome {
+    go_through(World::new(seed, rule, 3))
+}
+
+/// With one owner each, which may go for good while it is to be one.
+fn change_of_one_copy(seed: u64, rule: Rule) -> Outcome {
+    go_through(World::new(seed, rule, 1))
+}
+
+fn go_through(mut world: World) -> Outcome {
+    for _ in 0..600 {
+        world.step()?;
+    }
+    world.calm()
+}
+
+fn member(id: NodeId) -> Member {
+    Member {
+        id,
+        incarnation: 1,
+        name: id.to_string(),
+        host: String::new(),
+        port: 1,
+        cluster_port: 0,
+        tls_port: 0,
+        peer_port: 2,
+        zone: String::new(),
+        weight: 1,
+        features: 0,
+        state: MemberState::Up,
+        decision: 0,
+    }
+}
+
+impl World {
+    fn new(seed: u64, rule: Rule, replicas: u8) -> World {
+        let id = |at: usize| NodeId(at as u64 + 1);
+        let mut founders = Membership {
+            cluster: ClusterId(1),
+            key: [0; 32],
+            partitions: Partitions::new(1).unwrap(),
+            replicas,
+            members: (0..FOUNDERS).map(|at| (id(at), member(id(at)))).collect(),
+            layouts: Layouts::default(),
+        };
+        founders.settle_on(founders.settled());
+        (FOUNDERS..NODES).for_each(|at| drop(founders.members.insert(id(at), member(id(at)))));
+        let node = |at| Node {
+            id: id(at),
+            knows: founders.clone(),
+            rows: BTreeSet::new(),
+        };
+        World {
+            rng: Rng::new(seed),
+            rule,
+            nodes: (0..NODES).map(node).collect(),
+            doing: Vec::new(),
+            acknowledged: BTreeSet::new(),
+            written: 0,
+            quorum: usize::from(replicas).div_ceil(2),
+            // Nobody else has what the only owner loses.
+            wiped: replicas == 1,
+            gone: BTreeSet::new(),
+            now: 0,
+        }
+    }
+
+    fn pick(&mut self, below: usize) -> usize {
+        self.rng.below(below as u64) as usize
+    }
+
+    fn step(&mut self) -> Outcome {
+        self.now += 1;
+        let at = self.pick(NODES);
+        if self.gone.contains(&self.nodes[at].id) {
+            return Ok(());
+        }
+        match self.rng.below(100) {
+            0..10 => self.begin(at),
+            10..38 => return self.go_on(),
+            38..60 => {
+                let others = [(); 3].map(|()| self.pick(NODES));
+                others.into_iter().for_each(|other| self.gossip(at, other));
+            }
+            60..84 => self.advance(at),
+            84..94 => self.pull(at),
+            94..97 => self.propose(at),
+            97 if !self.wiped => self.wipe(at),
+            97 if self.quorum == 1 => self.remove(at),
+            _ => self.crash(at),
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, by: usize) {
+        let force = self.nodes[by].knows.in_force();
+        let owners = force.layout.owners(KEY).to_vec();
+        let pending_owners = force.pending_owners.get(&KEY).cloned().unwrap_or_default();
+        let writes = self.rng.chance(0.5);
+        self.written += u32::from(writes);
+        let mut to_ask = owners;
+        to_ask.extend(if writes { pending_owners } else { Vec::new() });
+        to_ask.sort_unstable();
+        to_ask.dedup();
+        self.rng.shuffle(&mut to_ask);
+        let (row, must) = (writes.then_some(self.written), self.acknowledged.clone());
+        // Some take long.
+        let wakes = self.now
+            + if self.rng.chance(0.3) {
+                self.rng.below(300)
+            } else {
+                0
+            };
+        self.doing.push(Doing {
+            by,
+            wakes,
+            force,
+            row,
+            must,
+            to_ask,
+            asked: BTreeSet::new(),
+            found: BTreeSet::new(),
+        });
+    }
+
+    /// Something on its way reaches one more node, and ends when it has its quorums.
+    fn go_on(&mut self) -> Outcome {
+        let awake: Vec<usize> = (0..self.doing.len())
+            .filter(|at| self.doing[*at].wakes <= self.now)
+            .collect();
+        let Some(at) = self.rng.pick(&awake).copied() else {
+            return Ok(());
+        };
+        let mut doing = self.doing.swap_remove(at);
+        let Some(node) = doing.to_ask.pop() else {
+            return Ok(());
+        };
+        if self.rng.chance(0.9) && !self.gone.contains(&node) {
+            let rows = &mut self.nodes[node.0 as usize - 1].rows;
+            rows.extend(doing.row);
+            doing.found.extend(rows.iter());
+            doing.asked.insert(node);
+        }
+        let have = |owners: &[NodeId]| owners.iter().filter(|id| doing.asked.contains(id)).count();
+        let pending_owners = doing
+            .force
+            .pending_owners
+            .get(&KEY)
+            .filter(|_| doing.row.is_some() && self.rule != Rule::OneQuorum);
+        let enough = |owners: &[NodeId]| have(owners) >= self.quorum.min(owners.len());
+        if !enough(doing.force.layout.owners(KEY))
+            || !pending_owners.is_none_or(|pending_owners| enough(pending_owners))
+        {
+            self.doing.push(doing);
+            return Ok(());
+        }
+        match doing.row {
+            Some(row) => drop(self.acknowledged.insert(row)),
+            None if !doing.must.is_subset(&doing.found) => {
+                return Err("what was acknowledged is not read");
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn gossip(&mut self, from: usize, to: usize) {
+        if [from, to]
+            .iter()
+            .any(|at| self.gone.contains(&self.nodes[*at].id))
+        {
+            return;
+        }
+        let theirs = self.nodes[from].knows.clone();
+        self.nodes[to].knows.merge(&theirs);
+    }
+
+    fn advance(&mut self, at: usize) {
+        let Node { id, knows, rows } = &mut self.nodes[at];
+        let now = knows.in_force();
+        let drained = self
+            .doing
+            .iter()
+            .all(|doing| doing.by != at || doing.force == now);
+        knows.advance(*id, drained || self.rule == Rule::UndrainedSteps);
+        let now = knows.in_force();
+        let held = |owners: &[NodeId]| owners.contains(id);
+        let reads = held(now.layout.owners(KEY));
+        let holds = reads
+            || now
+                .pending_owners
+                .get(&KEY)
+                .is_some_and(|pending_owners| held(pending_owners));
+        if !holds || (self.rule == Rule::DropsEarly && !reads) {
+            let given = std::mem::take(rows);
+            // It gives back first.
+            let owners = now.layout.owners(KEY).to_vec();
+            owners
+                .iter()
+                .for_each(|owner| self.nodes[owner.0 as usize - 1].rows.extend(&given));
+        }
+    }
+
+    fn pull(&mut self, at: usize) {
+        let (id, knows) = (self.nodes[at].id, &self.nodes[at].knows);
+        let wanted = knows.to_pull(id);
+        for (partition, owners) in wanted {
+            for owner in owners
+                .into_iter()
+                .filter(|_| self.rule != Rule::PullsNothing)
+            {
+                let theirs = self.nodes[owner.0 as usize - 1].rows.clone();
+                self.nodes[at].rows.extend(theirs);
+            }
+            self.nodes[at].knows.hold(id, &[partition]);
+        }
+    }
+
+    /// On an operator's command, node `at` gives a place to one of the nodes, or takes it away.
+    fn propose(&mut self, at: usize) {
+        let about = self.pick(NODES);
+        let about = self.nodes[about].id;
+        let knows = &mut self.nodes[at].knows;
+        let mut next = knows.clone();
+        let place = match next.place_of(about) {
+            Some(_) if next.latest().members().len() > 3 => None,
+            _ => Some(Placement {
+                weight: 1,
+                zone: String::new(),
+            }),
+        };
+        next.wish(about, place);
+        if next.propose(&[Subject::Member(about)]).is_ok() {
+            knows.merge(&next);
+        }
+    }
+
+    /// A node ends, and starts on its disk.
+    fn crash(&mut self, at: usize) {
+        self.doing.retain(|doing| doing.by != at);
+        let Node { id, knows, .. } = &mut self.nodes[at];
+        knows.members.get_mut(id).unwrap().incarnation += 1;
+    }
+
+    /// A node goes for good that nobody reads from yet, and is removed.
+    fn remove(&mut self, by: usize) {
+        let is_read = |id: &NodeId| {
+            self.nodes
+                .iter()
+                .any(|node| node.knows.in_force().layout.owners(KEY).contains(id))
+        };
+        let left = (0..NODES)
+            .map(|at| self.nodes[at].id)
+            .filter(|id| !self.gone.contains(id) && !is_read(id));
+        let left: Vec<NodeId> = left.filter(|id| *id != self.nodes[by].id).collect();
+        // Future owners are picked more often than other nodes.
+        let next = self.nodes[by].knows.latest().owners(KEY).to_vec();
+        let next: Vec<NodeId> = left
+            .iter()
+            .filter(|id| next.contains(id))
+            .copied()
+            .collect();
+        let Some(id) = self
+            .rng
+            .pick(if next.is_empty() { &left } else { &next })
+            .copied()
+        else {
+            return;
+        };
+        if self.gone.len() < 3 {
+            self.gone.insert(id);
+            self.doing.retain(|doing| self.nodes[doing.by].id != id);
+            if self.rule != Rule::NoReplacementOwners {
+                self.nodes[by].knows.remove(id);
+            }
+        }
+    }
+
+    /// A node starts on an empty disk, and counts again when it has pulled from enough of those it shares a partition with.
+    fn wipe(&mut self, at: usize) {
+        self.wiped = true;
+        self.crash(at);
+        let (id, force) = (self.nodes[at].id, self.nodes[at].knows.in_force());
+        // What it had and nobody was answered for yet is another experiment's.
+        self.doing.retain(|doing| !doing.asked.contains(&id));
+        self.nodes[at].rows.clear();
+        let pending_owners = force.pending_owners.get(&KEY).cloned().unwrap_or_default();
+        for owners in [force.layout.owners(KEY).to_vec(), pending_owners]
+            .into_iter()
+            .filter(|owners| owners.contains(&id))
+        {
+            for owner in owners
+                .into_iter()
+                .filter(|owner| *owner != id)
+                .take(self.quorum)
+            {
+                let theirs = self.nodes[owner.0 as usize - 1].rows.clone();
+                self.nodes[at].rows.extend(theirs);
+            }
+        }
+    }
+
+    /// The node that knew of a removal may have gone itself before it told a peer.
+    fn remove_again(&mut self) {
+        if let Some(node) = self
+            .nodes
+            .iter_mut()
+            .find(|node| !self.gone.contains(&node.id))
+        {
+            self.gone
+                .iter()
+                .for_each(|gone| _ = node.knows.remove(*gone));
+        }
+    }
+
+    fn calm(&mut self) -> Outcome {
+        self.now = u64::MAX;
+        if self.rule != Rule::NoReplacementOwners {
+            self.remove_again();
+        }
+        for _ in 0..40 {
+            while !self.doing.is_empty() {
+                self.go_on()?;
+            }
+            for at in (0..NODES)
+                .filter(|at| !self.gone.contains(&self.nodes[*at].id))
+                .collect::<Vec<_>>()
+            {
+                (0..NODES).for_each(|other| self.gossip(other, at));
+                self.advance(at);
+                self.pull(at);
+            }
+        }
+        let mut left = self
+            .nodes
+            .iter()
+            .filter(|node| !self.gone.contains(&node.id))
+            .peekable();
+        let owners = left
+            .peek()
+            .map_or(Vec::new(), |node| node.knows.settled().owners(KEY).to_vec());
+        if left.any(|node| node.knows.layouts.change().is_some()) {
+            return Err("a change does not end");
+        }
+        let has = |row: &u32, owner: &&NodeId| self.nodes[owner.0 as usize - 1].rows.contains(row);
+        let kept = |row: &u32| owners.iter().filter(|owner| has(row, owner)).count() >= self.quorum;
+        if self.acknowledged.iter().all(kept) {
+            Ok(())
+        } else {
+            Err("acknowledged, and below W in the end")
+        }
+    }
+}

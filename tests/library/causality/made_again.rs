@@ -1,0 +1,62 @@
+//! A large sorted set is deleted and made again in one step, beside a member that the deletion had
+//! not seen. The replica with that member has to count the rows again and rebuild the index.
+//!
+//! Looking for each stored row among the changed ones would cost the square of the size, and hold
+//! the partition for minutes. No time passes in the simulator while a node computes, so it shows
+//! such work only where that reads the disk (`Plant::RowsSoughtFromTheFirst`).
+
+use std::ops::Range;
+
+use redynamo::base::kind::{Kind, Tag};
+use redynamo::causality::expiry::Deadline;
+use redynamo::model::name::name_of;
+use redynamo::model::score::to_value;
+use redynamo::model::{Draft, Fault, Look, Span, Ttl};
+
+use super::real::{Machine, REGION};
+
+const MEMBERS: u64 = if cfg!(debug_assertions) {
+    10_000
+} else {
+    100_000
+};
+
+fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
+    draft.begin(b"z", Kind::Zset)?;
+    for member in members {
+        let name = name_of(format!("e{member}").as_bytes());
+        let score = to_value(member as f64);
+        draft.put_element(b"z", Kind::Zset, &name, score, Ttl::Set(Deadline::Never))?;
+    }
+    Ok(())
+}
+
+/// How many members the key summary counts, and how many the index lists.
+fn sizes(machine: &Machine) -> (u64, u64) {
+    machine.replica.view(REGION, 0, |view| {
+        let held = view.open(b"z", Kind::Zset).unwrap().unwrap();
+        let index = view.scroll(b"z", held, Tag::ZSET_INDEX, Span::default());
+        (held.count, index.unwrap().count() as u64)
+    })
+}
+
+#[test]
+fn a_large_sorted_set_that_is_made_again_keeps_the_member_that_its_deletion_had_not_seen() {
+    let [coordinator, owner] = [1, 2].map(Machine::new);
+    let (_, filled) = coordinator.run(|draft| add(draft, 0..MEMBERS)).unwrap();
+    owner.apply(&filled.unwrap()).unwrap();
+    let (_, unseen) = owner.run(|draft| add(draft, MEMBERS..MEMBERS + 1)).unwrap();
+    let made_again = coordinator.run(|draft| {
+        draft.remove(b"z")?;
+        add(draft, 2 * MEMBERS..3 * MEMBERS)
+    });
+    owner.apply(&made_again.unwrap().1.unwrap()).unwrap();
+    coordinator.apply(&unseen.unwrap()).unwrap();
+    for machine in [&owner, &coordinator] {
+        assert_eq!(sizes(machine), (MEMBERS + 1, MEMBERS + 1));
+    }
+    assert_eq!(
+        owner.replica.digest(REGION),
+        coordinator.replica.digest(REGION)
+    );
+}

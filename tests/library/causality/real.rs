@@ -1,0 +1,509 @@
+//! The real replica over a store in memory: what a node keeps of one region, and how tests move it about.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use redynamo::base::id::{ActorId, ClusterId, Db, Partition, Region};
+use redynamo::base::rng::Rng;
+use redynamo::causality::context::{ContextKey, Sealer};
+use redynamo::causality::expiry::Deadline;
+use redynamo::causality::{Cell, Clock, Dot};
+use redynamo::cluster::FEATURES;
+use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
+use redynamo::peer::{Request, Response};
+use redynamo::replica::{
+    Applied, Commit, Comparison, Described, LeafRows, Next, Options, Pulling, RangeFindings,
+    Replica, Snapshot, rows_said,
+};
+use redynamo::ring::Partitions;
+use redynamo::storage::tree::{LEAVES, LEAVES_PER_BRANCH};
+use redynamo::storage::{MemoryStore, SyncPolicy};
+
+use super::seeds::Outcome;
+
+/// What the rows of one message may cost, where nobody has to wait for them.
+const PAGE: usize = 128 << 10;
+
+/// The region that all tests here are about.
+pub const REGION: Region = Region {
+    db: Db(0),
+    partition: Partition(0),
+};
+
+/// A machine with a disk, and the replica that runs on it.
+pub struct Machine {
+    pub store: Arc<MemoryStore>,
+    pub replica: Arc<Replica>,
+    opened: u64,
+    name: u64,
+}
+
+impl Machine {
+    /// A new one. Its actors are `name` and, should it need others, numbers far above.
+    pub fn new(name: u64) -> Machine {
+        let store = Arc::new(MemoryStore::new());
+        Machine {
+            replica: Arc::new(open(&store, name)),
+            store,
+            opened: 0,
+            name,
+        }
+    }
+
+    pub fn some(count: u64) -> Vec<Machine> {
+        (1..=count).map(Machine::new).collect()
+    }
+
+    /// Ends the process and starts another one on the same disk: what was committed is there.
+    pub fn restart(&mut self) {
+        self.reopen(false);
+        self.replica.identity().prove();
+    }
+
+    /// Opens what the disk has; the cluster may know the node from before.
+    pub fn reopen(&mut self, returning: bool) {
+        let fresh = self.fresh_actor();
+        self.replica = Arc::new(open_as(&self.store, fresh.0, returning));
+    }
+
+    /// Stops the replica cleanly and opens it again.
+    pub fn stop_and_start(&mut self) {
+        self.replica.checkpoint().unwrap();
+        self.commit();
+        self.replica.retire().unwrap();
+        self.restart();
+    }
+
+    /// An id that nobody has had.
+    pub fn fresh_actor(&mut self) -> ActorId {
+        self.opened += 1;
+        ActorId(self.name * 1_000_000 + self.opened)
+    }
+
+    /// What is submitted reaches the store.
+    pub fn commit(&self) {
+        self.replica.committer().commit_pending();
+    }
+
+    /// Runs a command over a draft; what it changed is committed, and returned as others are told it.
+    pub fn run<T>(
+        &self,
+        command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
+    ) -> Result<(T, Option<Told>), Fault> {
+        self.told(self.replica.update(
+            REGION,
+            0,
+            command,
+            Some(|delta, conditional| Told { delta, conditional }),
+        ))
+    }
+
+    /// Like `run`, after withdrawing an earlier attempt.
+    pub fn run_again<T>(
+        &self,
+        attempt: &Delta,
+        command: impl FnOnce(&mut Draft) -> Result<T, Fault>,
+    ) -> Result<(T, Option<Told>), Fault> {
+        let tell = Some(|delta, conditional| Told { delta, conditional });
+        self.told(self.replica.update_again(REGION, 0, attempt, command, tell))
+    }
+
+    fn told<T>(
+        &self,
+        done: Result<(T, Option<Commit<Told>>), Fault>,
+    ) -> Result<(T, Option<Told>), Fault> {
+        let (answer, commit) = done?;
+        self.commit();
+        Ok((answer, commit.and_then(|commit| commit.told)))
+    }
+
+    /// A plain SET.
+    pub fn set(&self, key: u8, value: &str) -> Result<Told, Fault> {
+        let (_, told) = self.run(|draft| set(draft, key, value))?;
+        Ok(told.expect("a SET changes something"))
+    }
+
+    /// A DEL; nothing if there is nothing.
+    pub fn delete(&self, key: u8) -> Result<Option<Told>, Fault> {
+        Ok(self.run(|draft| draft.remove(&[key]))?.1)
+    }
+
+    pub fn apply(&self, told: &Told) -> Result<Applied, Fault> {
+        let applied = self.replica.apply(&told.delta, 0, told.conditional);
+        self.commit();
+        applied
+    }
+
+    /// Dots of a key.
+    pub fn dots(&self, key: u8) -> Vec<Dot> {
+        self.replica
+            .cell(REGION, &row(key))
+            .unwrap()
+            .dots()
+            .collect()
+    }
+
+    /// All live dots.
+    pub fn live(&self, keys: u8) -> BTreeSet<Dot> {
+        (0..keys).flat_map(|key| self.dots(key)).collect()
+    }
+
+    pub fn clock(&self) -> Clock {
+        self.replica.snapshot(REGION).unwrap().0.clock
+    }
+
+    /// Pulls the whole region from a peer at once.
+    pub fn sync_from(&self, peer: &Machine) -> Result<(), Fault> {
+        self.sync_counted(peer).map(drop)
+    }
+
+    /// Like `sync_from`, and returns the traffic that it took.
+    pub fn sync_counted(&self, peer: &Machine) -> Result<Traffic, Fault> {
+        let mut sync = Sync {
+            page: PAGE,
+            ..Sync::begin(self, peer)?
+        };
+        while sync.step(self, peer)? {}
+        self.commit();
+        Ok(sync.traffic)
+    }
+
+    /// Reads a key with a peer's help, as a coordinator does that asks before it evaluates.
+    pub fn hear(&self, key: u8, peer: &Machine) -> Result<(), Fault> {
+        let answer = peer.replica.answer(REGION, &row(key), &self.dots(key))?;
+        let heard = Delta::of_row(REGION, row(key), answer.change.clone());
+        self.replica.apply(&heard, 0, false)?;
+        let reply = Delta::of_row(
+            REGION,
+            row(key),
+            self.replica.reply(REGION, &row(key), &answer)?,
+        );
+        peer.replica.apply(&reply, 0, false)?;
+        self.commit();
+        peer.commit();
+        Ok(())
+    }
+}
+
+/// A delta as it travels.
+#[derive(Debug, Clone)]
+pub struct Told {
+    pub delta: Delta,
+    pub conditional: bool,
+}
+
+impl Told {
+    /// The dots that it gives.
+    pub fn dots(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.delta
+            .rows
+            .iter()
+            .flat_map(|(_, change)| change.new.iter().map(|version| version.dot))
+    }
+
+    /// The dots that it replaced.
+    pub fn superseded(&self) -> impl Iterator<Item = Dot> + '_ {
+        self.delta
+            .rows
+            .iter()
+            .flat_map(|(_, change)| change.superseded.iter().copied())
+    }
+}
+
+/// What ought to be there.
+#[derive(Default)]
+pub struct Ghost {
+    made: BTreeSet<Dot>,
+    gone: BTreeSet<Dot>,
+}
+
+impl Ghost {
+    /// Takes note of a change that was made. Fails if a dot is given twice.
+    pub fn note(&mut self, told: &Told) -> Outcome {
+        self.gone.extend(told.superseded());
+        if told.dots().all(|dot| self.made.insert(dot)) {
+            Ok(())
+        } else {
+            Err("dot given twice")
+        }
+    }
+
+    /// Whether exactly those versions live that nothing superseded.
+    pub fn judge(&self, live: &BTreeSet<Dot>) -> Outcome {
+        let wanted: BTreeSet<Dot> = self.made.difference(&self.gone).copied().collect();
+        if !wanted.is_subset(live) {
+            Err("lost")
+        } else if !live.is_subset(&wanted) {
+            Err("resurrected")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// A replica refused what it should not have.
+pub fn refused(_: Fault) -> &'static str {
+    "refused"
+}
+
+/// What may become of rows on their way, or of what is said of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flaw {
+    /// One is not there.
+    Skipped,
+    /// All of them come once more.
+    Twice,
+    /// The end of a page is missing, and what lay behind it is not asked about.
+    CutOff,
+    /// Two have each other's content.
+    Misplaced,
+    /// One that is there is said not to be.
+    TakenForGone,
+}
+
+/// A sync that reads its peer live, question by question; each side may change under it.
+pub struct Sync {
+    peer: Arc<Snapshot>,
+    pulling: Pulling,
+    /// Leaves that were not the same when it began, with their hashes at the peer.
+    differed: Vec<(u16, u128)>,
+    /// It sees to it that all rows have come before it joins anything.
+    pub checks: bool,
+    /// What goes wrong now and then.
+    pub flaw: Option<(Flaw, Rng)>,
+    mine: u64,
+    comparison: Comparison,
+    /// Bytes of rows in one answer.
+    pub page: usize,
+    /// Wrong when set: what the sides forget meanwhile is not noticed.
+    pub blind: bool,
+    /// Wrong when set: now and then a key range that differs is taken for equal.
+    pub skips: bool,
+    /// The peer's program names the row that a page ends before, and not in which key range.
+    pub by_row: bool,
+    /// What it took.
+    pub traffic: Traffic,
+}
+
+/// What two replicas have told each other.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Traffic {
+    pub questions: usize,
+    /// The longest of them, in bytes.
+    pub longest: usize,
+    /// Of questions and answers together, without rows.
+    pub bytes: usize,
+    /// Rows that were sent.
+    pub rows: usize,
+    /// The most bytes of them in one answer.
+    pub largest: usize,
+    /// Rows that the peer read.
+    pub read: usize,
+}
+
+impl Sync {
+    pub fn begin(me: &Machine, peer: &Machine) -> Result<Sync, Fault> {
+        let mine = me.replica.incarnation(REGION);
+        let (snapshot, _) = peer.replica.snapshot(REGION)?;
+        peer.commit();
+        let leaves_of = |machine: &Machine| -> Vec<u128> {
+            (0..LEAVES / LEAVES_PER_BRANCH)
+                .flat_map(|branch| machine.replica.leaves(REGION, branch))
+                .collect()
+        };
+        let (theirs, ours) = (leaves_of(peer), leaves_of(me));
+        let differs = |at: &usize| theirs.get(*at).unwrap_or(&0) != ours.get(*at).unwrap_or(&0);
+        let differed = (0..LEAVES)
+            .filter(differs)
+            .map(|leaf| (leaf as u16, *theirs.get(leaf).unwrap_or(&0)));
+        let differed: Vec<(u16, u128)> = differed.collect();
+        let key_ranges = differed
+            .iter()
+            .map(|(leaf, _)| me.replica.key_range_of_leaf(REGION, *leaf));
+        let comparison = Comparison::of(key_ranges);
+        let peer = Arc::new(snapshot);
+        let pulling = me.replica.begin_pull(REGION, &peer);
+        Ok(Sync {
+            peer,
+            pulling,
+            differed,
+            checks: false,
+            flaw: None,
+            mine,
+            comparison,
+            page: 1,
+            blind: false,
+            skips: false,
+            by_row: false,
+            traffic: Traffic::default(),
+        })
+    }
+
+    /// Merges what one question brings, or joins the clocks at the end; says whether there is more to do.
+    pub fn step(&mut self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
+        peer.commit();
+        me.commit();
+        let rows = match self.comparison.next(&me.replica, REGION, &self.peer)? {
+            Next::Ask(key_ranges) => {
+                let mut found = peer.replica.compare(REGION, &key_ranges, self.page)?;
+                if found.incarnation != self.peer.incarnation && !self.blind {
+                    return Ok(false);
+                }
+                if self.skips {
+                    found.differing.pop();
+                }
+                if self.by_row {
+                    found = found.by_row(&key_ranges);
+                }
+                self.count(key_ranges, &found);
+                if let Some((Flaw::CutOff, rng)) = &mut self.flaw
+                    && rng.chance(0.3)
+                {
+                    found.rows.truncate(found.rows.len() / 2);
+                    found.reached = None;
+                }
+                self.comparison
+                    .hear(found)
+                    .expect("each page is about something")
+            }
+            Next::Merge(rows) => rows,
+            Next::Done if self.checks && !self.has_all(me, peer)? => return Ok(false),
+            Next::Done => {
+                let theirs = if self.blind {
+                    self.peer.incarnation
+                } else {
+                    peer.replica.incarnation(REGION)
+                };
+                let mine = if self.blind {
+                    me.replica.incarnation(REGION)
+                } else {
+                    self.mine
+                };
+                me.replica.join(REGION, &self.peer, mine, theirs)?;
+                me.commit();
+                return Ok(false);
+            }
+        };
+        let rows = self.harm(me, rows);
+        me.replica.merge_rows(REGION, &rows, self.peer.known())?;
+        me.commit();
+        Ok(true)
+    }
+
+    /// What arrives of rows.
+    fn harm(&mut self, me: &Machine, mut rows: LeafRows) -> LeafRows {
+        let Some((flaw, rng)) = self.flaw.as_mut().filter(|_| !rows.is_empty()) else {
+            return rows;
+        };
+        let at = rng.below(rows.len() as u64) as usize;
+        match flaw {
+            _ if rng.chance(0.5) => {}
+            Flaw::Skipped => drop(rows.remove(at)),
+            Flaw::Twice => drop(me.replica.merge_rows(REGION, &rows, self.peer.known())),
+            Flaw::Misplaced if at > 0 => {
+                let (one, other) = rows.split_at_mut(at);
+                std::mem::swap(&mut one[at - 1].1, &mut other[0].1);
+            }
+            Flaw::TakenForGone => rows[at].1 = Cell::default(),
+            Flaw::Misplaced | Flaw::CutOff => {}
+        }
+        rows
+    }
+
+    /// Whether all rows have come; what has not is put back.
+    fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
+        let due = self.pulling.due();
+        let leaves = me.replica.unlike(REGION, &self.differed);
+        let mut missing = Vec::new();
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            let held = peer.replica.held(REGION, &leaves, &from, &due)?;
+            missing.extend(self.pulling.missing(&held.rows)?);
+            next = held.next;
+        }
+        for row in &missing {
+            self.pulling
+                .restore(row, &peer.replica.answer(REGION, row, &[])?.change.new)?;
+        }
+        me.commit();
+        Ok(missing.is_empty())
+    }
+
+    fn count(&mut self, key_ranges: Vec<Described>, found: &RangeFindings) {
+        let mut asked = BytesMut::new();
+        let mut answered = BytesMut::new();
+        self.traffic.read += rows_said(&key_ranges);
+        Request::Compare {
+            region: REGION,
+            key_ranges,
+            catch_up: false,
+            names_end: true,
+        }
+        .put(FEATURES, &mut asked);
+        Response::Compared(RangeFindings {
+            rows: Vec::new(),
+            ..found.clone()
+        })
+        .put(&mut answered);
+        self.traffic.questions += 1;
+        self.traffic.longest = self.traffic.longest.max(asked.len());
+        self.traffic.bytes += asked.len() + answered.len();
+        self.traffic.rows += found.rows.len();
+        self.traffic.largest = self.traffic.largest.max(found.weight().1);
+    }
+}
+
+/// Syncs everyone with everyone until all must be equal, and says which dots live.
+pub fn converge(machines: &[Machine], keys: u8) -> Result<BTreeSet<Dot>, &'static str> {
+    for _ in 0..3 {
+        for me in machines {
+            for peer in machines.iter().filter(|peer| !std::ptr::eq(*peer, me)) {
+                me.sync_from(peer).map_err(refused)?;
+            }
+        }
+    }
+    let live: Vec<_> = machines.iter().map(|machine| machine.live(keys)).collect();
+    if live.windows(2).any(|pair| pair[0] != pair[1]) {
+        Err("diverged")
+    } else {
+        Ok(live[0].clone())
+    }
+}
+
+pub fn set(draft: &mut Draft, key: u8, value: &str) -> Result<(), Fault> {
+    draft.set(
+        &[key],
+        Bytes::copy_from_slice(value.as_bytes()),
+        Ttl::Set(Deadline::Never),
+    )
+}
+
+/// The row of a key.
+pub fn row(key: u8) -> Bytes {
+    RowKey::head(REGION.db, &[key])
+}
+
+/// A replica of one region on a disk.
+pub fn open(store: &Arc<MemoryStore>, fresh: u64) -> Replica {
+    open_as(store, fresh, false)
+}
+
+fn open_as(store: &Arc<MemoryStore>, fresh: u64, returning: bool) -> Replica {
+    let options = Options {
+        databases: 1,
+        partitions: Partitions::new(1).unwrap(),
+        cache_bytes: 1 << 16,
+        sealer: Sealer {
+            cluster: ClusterId(7),
+            key: ContextKey::derive(b"secret"),
+        },
+        hash_seed: 1,
+        fresh_actor: ActorId(fresh),
+        returning,
+        max_skew_ms: 500,
+        text_sizes: Default::default(),
+        sync: SyncPolicy::EverySec,
+    };
+    Replica::open(store.clone(), options).unwrap()
+}

@@ -1,0 +1,15 @@
+//! Tests that need no running node: the causality rules, the parsers under fuzzing, the store under kills, and the documents.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+// Its counters tell the tests of `fuzz` and `resp` how much memory an input takes.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+mod causality;
+mod dashboards;
+mod documents;
+mod fuzz;
+mod metrics;
+mod resp;
+mod storage_kill;

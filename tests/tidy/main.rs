@@ -1,0 +1,14 @@
+//! The rules of this codebase that the compiler does not check, one module for each topic.
+//!
+//! The checks are functions over texts, so each has a test that plants what it must find.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod citations;
+mod files;
+mod imports;
+mod names;
+mod rooms;
+mod source;
+mod style;
+mod walls;
