@@ -14,6 +14,7 @@ import time
 PATIENCE = 60
 # The database of a cluster in which locks and counters are exact.
 STRICT = 9
+DEFAULTS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "common", "defaults.conf")
 # Connections go out from ports above these, and may hold that of a node that is away for a moment.
 LOWEST, HIGHEST = 8000, 12767
 
@@ -211,4 +212,6 @@ class Local:
 
 
 def clean_environment():
-    return {name: value for name, value in os.environ.items() if not name.startswith("REDYNAMO_")}
+    """This environment, with the settings of tests in place of its own."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("REDYNAMO_")}
+    return {**kept, "REDYNAMO_DEFAULTS": DEFAULTS}

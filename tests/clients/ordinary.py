@@ -87,13 +87,6 @@ def await_live(port, count):
     eventually(lambda: run("status", "--port", str(port))[1].count(" live ") == count)
 
 
-def works(wrapper):
-    """Whether this machine lets a program run under `wrapper`."""
-    allowed = subprocess.run([*wrapper, "true"]).returncode == 0
-    assert allowed or not os.environ.get("REDYNAMO_NO_SKIPS"), f"{wrapper[0]} does not work"
-    return allowed
-
-
 def has_ipv6():
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
@@ -179,8 +172,6 @@ def average_ttl():
 def keepalive_probes():
     """A vanished client is dropped after 300 s and three probes of 100 s."""
     strace = ["strace", "-f", "-e", "trace=setsockopt", "-o", "calls"]
-    if not works(strace):
-        return
     with node(before=strace) as port:
         ask(port, "PING")
     for option in ["TCP_KEEPIDLE, [300]", "TCP_KEEPINTVL, [100]", "TCP_KEEPCNT, [3]"]:
@@ -314,9 +305,8 @@ def control_group():
     pathlib.Path("cgroup").write_text("0::/system.slice/node.service\n")
     mounts = 'mount --bind groups /sys/fs/cgroup && mount --bind cgroup /proc/$$/cgroup && exec "$0" "$@"'
     confined = ["unshare", "--mount", "sh", "-c", mounts]
-    if works(confined):
-        with node(before=confined) as port:
-            equal(figure(port, "total_system_memory"), 512 << 20)
+    with node(before=confined) as port:
+        equal(figure(port, "total_system_memory"), 512 << 20)
 
 
 def moving_to_ipv6():
@@ -364,8 +354,6 @@ def memory_after_unlink():
 def unsynced_journal():
     """After a failed sync the kernel shows pages as written that no disk has, so a node must write anew what it reads back."""
     strace = ["strace", "-f", "-y", "-e", "trace=write,pwrite64", "-o", "calls"]
-    if not works(strace):
-        return
     with node("--appendfsync", "no") as port:
         ask(port, *(f"SET {key} {os.urandom(25_000).hex()}" for key in range(20)))
         os.kill(figure(port, "process_id"), signal.SIGKILL)

@@ -4,14 +4,9 @@ mod support {
     use std::io::Write;
     use std::process::{Command, Output, Stdio};
 
-    /// Runs the program with an environment without settings, and waits for its end.
+    /// Runs the program and waits for its end.
     pub fn redynamo(words: &[&str], stdin: &str) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("REDYNAMO_") {
-                command.env_remove(name);
-            }
-        }
+        let mut command = crate::process::program();
         command
             .args(words)
             .stdin(Stdio::piped())
@@ -506,7 +501,7 @@ mod real_local {
         fn start(dir: &Path, place: u16) -> Local {
             let port = super::local::free_ports(place);
             let said = tempfile::NamedTempFile::new().unwrap();
-            let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
+            let mut command = crate::process::program();
             command
                 .args([
                     "local",

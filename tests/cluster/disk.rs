@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use super::bucket::{fails, succeeds};
 use super::process::{ALONE, Cluster, Node, TIMEOUT};
-use super::skip::skip;
 use super::wire::{Value, Wire, request};
 
 const MIB: usize = 1 << 20;
@@ -26,24 +25,21 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// None, and a word on why, if this user may not mount one.
-    fn mount(path: &Path, mib: usize) -> Option<SmallDisk> {
+    fn mount(path: &Path, mib: usize) -> SmallDisk {
         fs::create_dir_all(path).unwrap();
         let size = format!("size={mib}m");
         let mounted = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
             .arg(path)
             .output();
-        if !mounted.as_ref().is_ok_and(|output| output.status.success()) {
-            skip(&format!(
-                "no file system of a test's own can be mounted here (it takes root): {mounted:?}"
-            ));
-            return None;
-        }
-        Some(SmallDisk {
+        assert!(
+            mounted.as_ref().is_ok_and(|output| output.status.success()),
+            "no file system of a test's own can be mounted here (it takes root): {mounted:?}"
+        );
+        SmallDisk {
             path: path.to_owned(),
             filler: path.join("filler"),
-        })
+        }
     }
 
     /// Fills it until so many bytes are free, and never more than that.
@@ -80,13 +76,13 @@ impl Drop for SmallDisk {
 }
 
 /// A node of its own on a small disk.
-fn on_a_small_disk(mib: usize, words: &[&str]) -> Option<(tempfile::TempDir, SmallDisk, Node)> {
+fn on_a_small_disk(mib: usize, words: &[&str]) -> (tempfile::TempDir, SmallDisk, Node) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", words);
-    let disk = SmallDisk::mount(&dir.path().join("disk"), mib)?;
+    let disk = SmallDisk::mount(&dir.path().join("disk"), mib);
     node.dir = disk.path.join("data");
     node.serve();
-    Some((dir, disk, node))
+    (dir, disk, node)
 }
 
 /// Writes keys of about 4 KB, from `first` on, until one is refused; answers how many were acknowledged, and the error.
@@ -137,10 +133,9 @@ fn check_keys(wire: &mut Wire, count: usize) {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
-    let Some((_dir, disk, node)) = on_a_small_disk(128, &["--disk-free-min", "16mb"]) else {
-        return;
-    };
+    let (_dir, disk, node) = on_a_small_disk(128, &["--disk-free-min", "16mb"]);
     let files = || {
         fs::read_dir(node.dir.join("backups/b"))
             .unwrap()
@@ -161,11 +156,10 @@ fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
     let dir = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 2) else {
-        return;
-    };
+    let disk = SmallDisk::mount(&dir.path().join("disk"), 2);
     let mut node = Node::new(
         dir.path(),
         "single",
@@ -182,10 +176,9 @@ fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
-    let Some((_dir, disk, mut node)) = on_a_small_disk(256, &["--disk-free-min", "0"]) else {
-        return;
-    };
+    let (_dir, disk, mut node) = on_a_small_disk(256, &["--disk-free-min", "0"]);
     let mut wire = node.wire();
     let mut idle = node.wire();
     assert_eq!(idle.say("PING"), Value::from("PONG"));
@@ -247,10 +240,9 @@ fn a_disk_that_fills_up_stops_writes_and_nothing_else_until_there_is_room() {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn when_room_runs_low_deletions_are_taken_in_until_there_is_half_of_it() {
-    let Some((_dir, disk, mut node)) = on_a_small_disk(256, &["--disk-free-min", "32mb"]) else {
-        return;
-    };
+    let (_dir, disk, mut node) = on_a_small_disk(256, &["--disk-free-min", "32mb"]);
     let mut wire = node.wire();
     assert_eq!(wire.say("MSET a 1 b 2 more 3"), Value::from("OK"));
     disk.fill(28 * MIB);
@@ -344,10 +336,9 @@ fn make_room(wire: &mut Wire, delete: &str, count: usize) {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted() {
-    let Some((_dir, _disk, mut node)) = on_a_small_disk(disk_mb(), &[]) else {
-        return;
-    };
+    let (_dir, _disk, mut node) = on_a_small_disk(disk_mb(), &[]);
     let mut wire = node.wire();
     for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
         let written = write_until_full(&mut wire, round as u64);
@@ -398,13 +389,12 @@ fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn three_full_disks_take_writes_again_after_some_was_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let mut disks = Vec::new();
     for name in ["node-1", "node-2", "node-3"] {
-        let Some(disk) = SmallDisk::mount(&dir.path().join(name), disk_mb()) else {
-            return;
-        };
+        let disk = SmallDisk::mount(&dir.path().join(name), disk_mb());
         disks.push(disk);
     }
     let cluster = Cluster::placed(3, &[], |node| {
@@ -535,11 +525,13 @@ fn all_say(cluster: &Cluster, of: &str, what: &[&str], yes: bool) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn a_full_disk_of_one_node_of_three_costs_no_write_and_hardly_an_answer() {
     full_disk_among_three(&["--disk-free-min", "0"], "it is opened again");
 }
 
 #[test]
+#[ignore = "needs root, to mount a small disk"]
 fn a_disk_of_one_node_of_three_that_runs_low_costs_hardly_an_answer() {
     full_disk_among_three(&["--disk-free-min", "24mb"], "leaves the quorums");
 }
@@ -549,9 +541,7 @@ fn full_disk_among_three(words: &[&str], says: &str) {
         .lock()
         .unwrap_or_else(|poisoned| poisoned.into_inner());
     let dir = tempfile::tempdir().unwrap();
-    let Some(disk) = SmallDisk::mount(&dir.path().join("disk"), 256) else {
-        return;
-    };
+    let disk = SmallDisk::mount(&dir.path().join("disk"), 256);
     let mut cluster = Cluster::placed(3, words, |node| {
         if node.name == "node-2" {
             node.dir = disk.path.join("data");

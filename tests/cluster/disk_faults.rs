@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use super::disk::{takes_writes, wait_until};
 use super::process::{Node, TIMEOUT};
-use super::skip::skip;
 use super::wire::{Value, request};
 
 const SYNCS: &str = "fsync,fdatasync";
@@ -21,7 +20,7 @@ struct Injection(Child);
 
 impl Injection {
     /// None, and a word on why, if processes cannot be traced here.
-    fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Option<Injection> {
+    fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Injection {
         let mut command = Command::new("strace");
         let (trace, inject) = (format!("trace={calls}"), format!("inject={calls}:{fault}"));
         command.args([
@@ -41,10 +40,7 @@ impl Injection {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        let Ok(mut child) = command.spawn() else {
-            skip("strace is not installed");
-            return None;
-        };
+        let mut child = command.spawn().expect("strace is not installed");
         let traced = || {
             fs::read_to_string(format!("/proc/{pid}/status"))
                 .unwrap()
@@ -52,13 +48,13 @@ impl Injection {
         };
         let began = Instant::now();
         while traced() {
-            if child.try_wait().unwrap().is_some() || began.elapsed() > TIMEOUT {
-                skip("strace may not trace other processes here");
-                return None;
-            }
+            assert!(
+                child.try_wait().unwrap().is_none() && began.elapsed() < TIMEOUT,
+                "strace may not trace other processes here"
+            );
             sleep(Duration::from_millis(10));
         }
-        Some(Injection(child))
+        Injection(child)
     }
 }
 
@@ -71,15 +67,14 @@ impl Drop for Injection {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_disk_that_does_not_sync_is_sick_until_it_does() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", &["--appendfsync", "always"]);
     node.serve();
     let mut wire = node.wire();
     assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let Some(broken) = Injection::into(node.pid(), SYNCS, "error=EIO", &[]) else {
-        return;
-    };
+    let broken = Injection::into(node.pid(), SYNCS, "error=EIO", &[]);
     let failed = wire.say("SET during x");
     assert!(failed.error().starts_with("UNKNOWN"), "{failed:?}");
     let mut wire = node.wire();
@@ -104,6 +99,7 @@ fn a_disk_that_does_not_sync_is_sick_until_it_does() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_disk_that_hangs_ends_the_process_with_a_message_for_the_operator() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
@@ -114,9 +110,7 @@ fn a_disk_that_hangs_ends_the_process_with_a_message_for_the_operator() {
     node.serve();
     let mut wire = node.wire();
     assert_eq!(wire.say("SET before x"), Value::from("OK"));
-    let Some(hanging) = Injection::into(node.pid(), SYNCS, HANGS, &[]) else {
-        return;
-    };
+    let hanging = Injection::into(node.pid(), SYNCS, HANGS, &[]);
     let began = Instant::now();
     let unknown = wire.say("SET during x");
     assert!(unknown.error().starts_with("UNKNOWN"), "{unknown:?}");
@@ -137,6 +131,7 @@ fn a_disk_that_hangs_ends_the_process_with_a_message_for_the_operator() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_serves() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(
@@ -151,10 +146,7 @@ fn a_write_that_hangs_ends_the_process_even_if_it_holds_the_only_thread_that_ser
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let wal: Vec<PathBuf> = wal.collect();
-    let Some(hanging) = Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal)
-    else {
-        return;
-    };
+    let hanging = Injection::into(node.pid(), "write,writev,pwrite64,pwritev", HANGS, &wal);
     wire.send(&request(&["SET", "during", "x"])).unwrap();
     let began = Instant::now();
     while !["this process ends", "cannot be recovered by this process"]

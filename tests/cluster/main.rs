@@ -35,6 +35,8 @@ mod place;
 #[path = "../common/ports.rs"]
 mod ports;
 mod process;
+#[path = "../common/program.rs"]
+mod program;
 mod publish;
 mod redis_rs;
 mod replicas;
@@ -43,8 +45,6 @@ mod restart;
 mod scripts;
 mod secrets;
 mod see;
-#[path = "../common/skip.rs"]
-mod skip;
 mod startup;
 mod streams;
 mod tls;

@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::place::{coordinator, without_settings};
-pub use super::place::{holdings, program};
+use super::place::coordinator;
+pub use super::place::holdings;
 pub use super::ports::free_ports;
+pub use super::program::program;
+use super::program::{with_test_settings, without_settings};
 use super::wire::{Value, Wire};
 
 /// More than any step takes on a busy machine.
@@ -76,7 +78,12 @@ impl Node {
             .open(&self.log)
             .unwrap();
         let mut command = match &self.build {
-            Some(build) => without_settings(Command::new(build)),
+            Some(build) => {
+                // An earlier release does not know all settings of the tests.
+                let mut command = without_settings(Command::new(build));
+                command.env("REDYNAMO_IO_THREADS", "3");
+                command
+            }
             None => self.most_files.map_or_else(program, program_with_files),
         };
         command.args(&self.config_file);
@@ -250,7 +257,7 @@ impl Drop for Node {
 /// The program, which may open so many files.
 fn program_with_files(most: u32) -> Command {
     let program = program();
-    let mut command = without_settings(Command::new("sh"));
+    let mut command = with_test_settings(Command::new("sh"));
     command
         .args(["-c", &format!("ulimit -n {most} && exec \"$0\" \"$@\"")])
         .arg(program.get_program());

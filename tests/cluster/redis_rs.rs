@@ -138,7 +138,7 @@ impl Nodes {
         let base = free_ports(count);
         let modes = free_ports(count);
         let dir = tempfile::tempdir().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_redynamo"));
+        let mut command = super::process::program();
         if count > 1 {
             command.args([
                 "local",

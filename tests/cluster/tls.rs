@@ -265,10 +265,8 @@ fn wrong_files_are_refused_with_their_cause_at_the_start_and_later() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn files_that_openssl_makes_are_taken() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        return eprintln!("skipped: openssl is not installed");
-    }
     let made = Certificates::new();
     // Two authorities of one name. Before OpenSSL 3.2 what they sign in this way is of version 1.
     for name in ["good", "evil"] {
@@ -324,10 +322,8 @@ fn files_that_openssl_makes_are_taken() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        return eprintln!("skipped: openssl is not installed");
-    }
     let made = Certificates::new();
     made.openssl("req -new -key app.key -subj /CN=pinned -out pinned.csr");
     made.openssl("req -new -key node.key -subj /CN=admin -out admin.csr");

@@ -1,27 +1,6 @@
-//! The program as a command, and what its nodes say of where keys lie.
-
-use std::process::Command;
+//! What nodes say of where keys lie.
 
 use super::wire::Value;
-
-/// The program, with an environment without settings. `REDYNAMO=path` tests another build.
-pub fn program() -> Command {
-    without_settings(Command::new(
-        std::env::var("REDYNAMO")
-            .as_deref()
-            .unwrap_or(env!("CARGO_BIN_EXE_redynamo")),
-    ))
-}
-
-/// Takes settings out of what a command inherits.
-pub fn without_settings(mut command: Command) -> Command {
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("REDYNAMO_") {
-            command.env_remove(name);
-        }
-    }
-    command
-}
 
 /// The name of a key's coordinator; an error if one of its owners is not alive.
 pub fn coordinator(place: &Value) -> Result<String, String> {

@@ -46,24 +46,23 @@ fn replay(server: &Server, dialogue: &str) -> String {
 
 #[test]
 fn users_are_answered_byte_for_byte_as_by_redis_7_2() {
-    let is_7_2 = |redis: &Server| {
-        String::from_utf8_lossy(&redis.connect(Protocol::Resp2).call(&words("INFO server")))
-            .contains("redis_version:7.2.")
-    };
-    let mut redis = Server::redis().filter(is_7_2);
     let mut dialogue = std::fs::read_to_string(PATH).unwrap();
     if std::env::var_os("REDYNAMO_RECORD").is_some() {
-        dialogue = replay(&redis.take().expect("a redis-server 7.2"), &dialogue);
+        let redis = Server::redis();
+        let info = redis.connect(Protocol::Resp2).call(&words("INFO server"));
+        assert!(
+            String::from_utf8_lossy(&info).contains("redis_version:7.2."),
+            "recording needs a redis-server 7.2"
+        );
+        dialogue = replay(&redis, &dialogue);
         std::fs::write(PATH, &dialogue).unwrap();
     }
-    for server in redis.into_iter().chain([Server::ours()]) {
-        let replayed = replay(&server, &dialogue);
-        let differing: Vec<_> = (1..)
-            .zip(dialogue.lines().zip(replayed.lines()))
-            .filter(|(_, (a, b))| a != b)
-            .collect();
-        assert!(differing.is_empty(), "{differing:#?}");
-    }
+    let replayed = replay(&Server::ours(), &dialogue);
+    let differing: Vec<_> = (1..)
+        .zip(dialogue.lines().zip(replayed.lines()))
+        .filter(|(_, (a, b))| a != b)
+        .collect();
+    assert!(differing.is_empty(), "{differing:#?}");
 }
 
 /// What `ACL DRYRUN` says, without what differs between Redis 7.0 and 7.2: how the user is named, and a key after a zero byte.
@@ -82,8 +81,9 @@ fn verdict(reply: &Bytes) -> String {
 
 /// Which keys a command names, and whether it reads or writes each, for any options.
 #[test]
+#[ignore = "needs redis-server"]
 fn calls_need_the_rights_that_they_need_in_redis() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let ours = Server::ours();
     let [mut real, mut own] = [&redis, &ours].map(|server| server.connect(Protocol::Resp2));
     let users = [

@@ -9,12 +9,9 @@ use redynamo::resp::Protocol;
 use super::script::words;
 use super::servers::Server;
 
-/// Redis, where it is installed, and this program with the same settings.
-fn both(words: &[&str]) -> Vec<Server> {
-    Server::redis_with(words)
-        .into_iter()
-        .chain([Server::ours_with(words)])
-        .collect()
+/// Redis and this program with the same settings.
+fn both(words: &[&str]) -> [Server; 2] {
+    [Server::redis_with(words), Server::ours_with(words)]
 }
 
 /// Bytes that come until the server ends the connection, or resets it: then it had read nothing of what came last.
@@ -29,6 +26,7 @@ fn rest(stream: &mut TcpStream) -> Vec<u8> {
 
 /// As redis-py, go-redis, phpredis and others send it. The kernel holds some megabytes of it at most.
 #[test]
+#[ignore = "needs redis-server"]
 fn a_whole_pipeline_may_be_sent_before_the_first_reply_is_read() {
     const COUNT: usize = 500_000;
     for server in both(&[]) {
@@ -55,6 +53,7 @@ fn a_whole_pipeline_may_be_sent_before_the_first_reply_is_read() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn who_leaves_more_unread_than_its_limit_is_disconnected() {
     for server in both(&["--client-output-buffer-limit", "normal 1mb 0 0"]) {
         server
@@ -82,6 +81,7 @@ fn who_leaves_more_unread_than_its_limit_is_disconnected() {
 
 /// Any web page can have a browser send these to a server of its machine, with what it likes behind the first empty line.
 #[test]
+#[ignore = "needs redis-server"]
 fn a_request_of_a_web_page_is_not_answered_and_what_is_in_it_is_not_run() {
     let web_pages = [
         "POST / HTTP/1.1\r\nHost: localhost\r\nContent-Type: text/plain\r\n\r\nSET pwned yes\r\n",
@@ -116,6 +116,7 @@ fn a_request_of_a_web_page_is_not_answered_and_what_is_in_it_is_not_run() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_request_may_have_more_than_a_million_arguments() {
     for server in both(&[]) {
         let mut stream = server.dial();

@@ -133,8 +133,9 @@ fn shared() -> impl Iterator<Item = &'static Spec> {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn entries_are_those_of_redis_part_by_part() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut redis = redis.connect(protocol);
         let mut wrong = Vec::new();
@@ -152,8 +153,9 @@ fn entries_are_those_of_redis_part_by_part() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn documentation_is_that_of_redis_but_for_its_words() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
         let mut redis = redis.connect(protocol);
         let mut wrong = Vec::new();

@@ -144,10 +144,9 @@ const CALLS: &str = r"
 ";
 
 #[test]
+#[ignore = "needs redis-server"]
 fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it() {
-    let Some(redis) = Server::redis_cluster() else {
-        return;
-    };
+    let redis = Server::redis_cluster();
     let ours = Server::our_cluster_mode();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {
@@ -183,10 +182,9 @@ fn every_command_that_libraries_and_applications_send_is_done_as_redis_does_it()
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_cluster_has_one_database_and_describes_itself_as_redis_does() {
-    let Some(redis) = Server::redis_cluster() else {
-        return;
-    };
+    let redis = Server::redis_cluster();
     let ours = Server::our_cluster_mode();
     await_slots(&redis);
     for protocol in [Protocol::Resp2, Protocol::Resp3] {

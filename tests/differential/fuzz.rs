@@ -129,8 +129,9 @@ impl Failure {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn whatever_the_tables_allow_is_answered_as_redis_does() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let ours = Server::ours();
     let mut asked = redis.connect(Protocol::Resp2);
     let mut caller = Caller::new(|name| {

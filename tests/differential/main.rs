@@ -1,8 +1,8 @@
 //! Sends each script to Redis and to redynamo, and expects identical bytes in RESP2 and RESP3.
 //!
 //! Three pairs are compared: Redis with Redis, which shows that the scripts ask nothing that Redis itself answers now so
-//! and now otherwise; Redis with the commands on a replica in memory, without a server; Redis with the program. Where
-//! redis-server is not installed these tests say so and pass. What differs on purpose is in [`differences`].
+//! and now otherwise; Redis with the commands on a replica in memory, without a server; Redis with the program.
+//! They need redis-server: `cargo test --test differential -- --include-ignored`. What differs on purpose is in [`differences`].
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -18,6 +18,8 @@ mod fuzz;
 mod harness;
 #[path = "../common/ports.rs"]
 mod ports;
+#[path = "../common/program.rs"]
+mod program;
 mod random;
 mod script;
 mod servers;
@@ -102,22 +104,23 @@ impl Speaker for InMemory {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn redis_answers_every_script_as_redis_does() {
-    let Some([one, other]) = Server::two_of_redis() else {
-        return;
-    };
+    let [one, other] = Server::two_of_redis();
     compare(&one, false, |protocol| Box::new(other.connect(protocol)));
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn commands_in_memory_answer_every_script_as_redis_does() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     compare(&redis, true, |protocol| Box::new(InMemory::new(protocol)));
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn the_program_answers_every_script_as_redis_does() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let ours = Server::ours();
     compare(&redis, true, |protocol| Box::new(ours.connect(protocol)));
 }

@@ -297,8 +297,9 @@ const TEMPLATES: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "needs redis-server"]
 fn random_commands_in_memory_are_answered_as_redis_does() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     for seed in 0..seeds() {
         let protocol = if seed % 2 == 0 {
             Protocol::Resp2
@@ -311,8 +312,9 @@ fn random_commands_in_memory_are_answered_as_redis_does() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn random_commands_are_answered_by_the_program_as_redis_does() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let ours = Server::ours();
     for seed in 0..seeds() {
         let protocol = if seed % 2 == 0 {

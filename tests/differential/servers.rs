@@ -9,6 +9,7 @@ use redynamo::resp::Protocol;
 use tempfile::TempDir;
 
 use super::ports::free_ports;
+use super::program::program;
 use super::wire::Connection;
 
 /// A server that answers.
@@ -19,16 +20,13 @@ pub struct Server {
 }
 
 impl Server {
-    /// Redis, without persistence; none where it is not installed.
-    pub fn redis() -> Option<Server> {
+    /// Redis, without persistence.
+    pub fn redis() -> Server {
         Server::redis_with(&[])
     }
 
-    /// Starts Redis with additional settings; none where it is not installed.
-    pub fn redis_with(words: &[&str]) -> Option<Server> {
-        if !is_redis_installed() {
-            return None;
-        }
+    /// Starts Redis with additional settings.
+    pub fn redis_with(words: &[&str]) -> Server {
         // Clients that wait are looked after `hz` times a second.
         let usual = [
             "--save",
@@ -40,21 +38,16 @@ impl Server {
             "--enable-debug-command",
             "yes",
         ];
-        Some(Server::start(
-            Command::new("redis-server").args(usual).args(words),
-        ))
+        Server::start(Command::new("redis-server").args(usual).args(words))
     }
 
     /// Two Redis servers.
-    pub fn two_of_redis() -> Option<[Server; 2]> {
-        Some([Server::redis()?, Server::redis()?])
+    pub fn two_of_redis() -> [Server; 2] {
+        [Server::redis(), Server::redis()]
     }
 
-    /// A Redis Cluster of one node, which has no slots yet; none where it is not installed.
-    pub fn redis_cluster() -> Option<Server> {
-        if !is_redis_installed() {
-            return None;
-        }
+    /// A Redis Cluster of one node, which has no slots yet.
+    pub fn redis_cluster() -> Server {
         let bus = free_port().to_string();
         let words = [
             "--save",
@@ -64,7 +57,7 @@ impl Server {
             "--cluster-port",
             &bus,
         ];
-        Some(Server::start(Command::new("redis-server").args(words)))
+        Server::start(Command::new("redis-server").args(words))
     }
 
     /// This program, or the one that `REDYNAMO` names.
@@ -82,11 +75,9 @@ impl Server {
 
     /// Starts this program with additional settings.
     pub fn ours_with(words: &[&str]) -> Server {
-        let program =
-            std::env::var("REDYNAMO").unwrap_or_else(|_| env!("CARGO_BIN_EXE_redynamo").to_owned());
         let peer_port = free_port().to_string();
         Server::start(
-            Command::new(program)
+            program()
                 .args([
                     "--admin-port",
                     "off",
@@ -126,7 +117,8 @@ impl Server {
             .arg(port.to_string())
             .arg("--dir")
             .arg(dir.path());
-        let process = command.stdout(Stdio::null()).spawn().unwrap();
+        let process = command.stdout(Stdio::null()).spawn();
+        let process = process.unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let mut server = Server {
             process,
             port,
@@ -169,18 +161,6 @@ impl Drop for Server {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
-}
-
-fn is_redis_installed() -> bool {
-    let found = Command::new("redis-server")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_ok();
-    if !found {
-        eprintln!("skipped: redis-server is not installed, so there is nothing to compare with");
-    }
-    found
 }
 
 fn free_port() -> u16 {

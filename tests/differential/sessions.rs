@@ -176,16 +176,16 @@ fn heard(connection: &mut Connection) -> Bytes {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn redis_plays_every_session_as_redis_does() {
-    let Some([one, other]) = Server::two_of_redis() else {
-        return;
-    };
+    let [one, other] = Server::two_of_redis();
     compare(&one, &other);
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn the_program_plays_every_session_as_redis_does() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     compare(&redis, &Server::ours());
 }
 

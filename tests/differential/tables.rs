@@ -50,8 +50,9 @@ fn shared() -> impl Iterator<Item = &'static Spec> {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn commands_are_declared_as_redis_declares_them() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     for spec in shared() {
         let name = spec.full_name();
@@ -105,8 +106,9 @@ impl Declared {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_wrong_number_of_arguments_is_refused_as_redis_refuses_it() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     for spec in shared().filter(|spec| spec.name != "WAITAOF") {
         let name: Vec<Bytes> = spec
@@ -133,8 +135,9 @@ fn a_wrong_number_of_arguments_is_refused_as_redis_refuses_it() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn words_that_are_no_command_are_refused_as_redis_refuses_them() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     let long = "x".repeat(200);
     let calls: [&[&str]; 9] = [
@@ -168,8 +171,9 @@ fn words_that_are_no_command_are_refused_as_redis_refuses_them() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn the_longest_string_is_that_of_redis() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     let args = [&b"CONFIG"[..], b"GET", b"proto-max-bulk-len"].map(Bytes::from_static);
     assert_eq!(
@@ -179,8 +183,9 @@ fn the_longest_string_is_that_of_redis() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn nothing_of_ours_takes_a_name_that_redis_has() {
-    let Some(redis) = Server::redis() else { return };
+    let redis = Server::redis();
     let mut redis = redis.connect(Protocol::Resp2);
     for spec in all().filter(|spec| spec.group == Group::Dynamo) {
         assert_eq!(

@@ -8,8 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::thread;
 
-use super::place::without_settings;
-use super::skip::skip;
+use super::program::without_settings;
 
 /// Says that this process is in an arena, and where its files go.
 const ARENA: &str = "FAULTS_ARENA";
@@ -50,11 +49,10 @@ pub fn within_beside_others(test: &str, body: impl FnOnce(&Path)) {
         end_with_the_parent();
         return body(&PathBuf::from(dir));
     }
-    let Some(way) = WAYS.into_iter().find(|way| is_possible(way)) else {
-        return skip(&format!(
-            "{test}: this machine allows no network namespaces with bridge and iptables"
-        ));
-    };
+    let way = WAYS
+        .into_iter()
+        .find(|way| is_possible(way))
+        .expect("this machine allows no network namespaces with bridge and iptables");
     let dir = tempfile::Builder::new()
         .prefix("faults-")
         .tempdir_in(env!("CARGO_TARGET_TMPDIR"))

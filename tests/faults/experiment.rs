@@ -111,6 +111,7 @@ fn words(value: &Bytes) -> impl Iterator<Item = &[u8]> {
 }
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact() {
     within(
         "experiment::nothing_is_lost_where_riak_lost_nothing_and_a_counter_is_exact",

@@ -3,12 +3,11 @@
 //! everything acknowledged is there, nothing deleted is, and all owners are equal.
 //!
 //! Needs Linux, the right to make namespaces (root, or user namespaces), and `ip`, `iptables`, `nsenter`, `unshare`;
-//! wrong times need libfaketime (Debian: packages `iproute2 iptables faketime`). Where that is missing the tests say so in
-//! a line and pass, unless `REDYNAMO_NO_SKIPS` is set.
+//! wrong times need libfaketime (Debian: packages `iproute2 iptables faketime`).
 //!
 //! ```text
-//! cargo test --release --test faults                    a few minutes of everything
-//! REDYNAMO_SOAK_MINUTES=60 cargo test --release --test faults every_fault -- --nocapture
+//! cargo test --release --test faults -- --include-ignored       a few minutes of everything
+//! REDYNAMO_SOAK_MINUTES=60 cargo test --release --test faults every_fault -- --ignored --nocapture
 //! ```
 //!
 //! The second soaks for an hour, with a tally every minute and a report at the end, and fails at the first violation;
@@ -39,8 +38,8 @@ mod users;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/place.rs"]
 mod place;
-#[path = "../common/skip.rs"]
-mod skip;
+#[path = "../common/program.rs"]
+mod program;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/wire.rs"]
 mod wire;

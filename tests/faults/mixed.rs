@@ -72,6 +72,7 @@ const MENU: &[Fault] = &[
 ];
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn every_fault_leaves_what_was_acknowledged_and_brings_nothing_back() {
     within(
         "mixed::every_fault_leaves_what_was_acknowledged_and_brings_nothing_back",

@@ -273,8 +273,7 @@ impl Nemesis {
                 let off = wrong_by(amount);
                 node.set_clock(off);
                 // It stays wrong until it is set again.
-                node.has_clock()
-                    .then(|| (vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
+                Some((vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
             }
             Fault::Wipe | Fault::Rollback if self.forgot.is_some() => None,
             Fault::Wipe => {

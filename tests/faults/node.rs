@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::arena::tool;
 use super::net::{ADMIN_PORT, PEER_PORT, PORT, address, ip};
-use super::place::without_settings;
+use super::program::with_test_settings;
 use super::wire::Wire;
 
 /// Room for a node's data where the disk is to fill up.
@@ -29,7 +29,7 @@ pub struct Node {
     namespace: PathBuf,
     log: PathBuf,
     small_disk: bool,
-    faketime: Option<PathBuf>,
+    faketime: PathBuf,
     /// Directives besides those of its place.
     pub words: Vec<String>,
     child: Option<Child>,
@@ -68,7 +68,7 @@ impl Node {
             namespace,
             log,
             small_disk,
-            faketime: faketime(),
+            faketime: faketime().expect("libfaketime is not installed"),
             words,
             child: None,
         };
@@ -85,10 +85,10 @@ impl Node {
             .open(&self.log)
             .unwrap();
         let _ = writeln!(log, "---- started");
-        let mut command = without_settings(Command::new("nsenter"));
+        let mut command = with_test_settings(Command::new("nsenter"));
         command
             .arg(format!("--net={}", self.namespace.display()))
-            .arg(super::place::program().get_program());
+            .arg(super::program::program().get_program());
         command.args([
             "--bind",
             &ip(self.number).to_string(),
@@ -109,14 +109,12 @@ impl Node {
             "between ourselves",
         ]);
         command.arg("--dir").arg(self.data()).args(&self.words);
-        if let Some(library) = &self.faketime {
-            command
-                .env("LD_PRELOAD", library)
-                .env("FAKETIME_TIMESTAMP_FILE", self.clock());
-            command
-                .env("FAKETIME_NO_CACHE", "1")
-                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-        }
+        command
+            .env("LD_PRELOAD", &self.faketime)
+            .env("FAKETIME_TIMESTAMP_FILE", self.clock());
+        command
+            .env("FAKETIME_NO_CACHE", "1")
+            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         command
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -247,7 +245,7 @@ impl Node {
         self.small_disk
     }
 
-    /// How far its wall clock is off, in milliseconds. Nothing if there is no libfaketime.
+    /// How far its wall clock is off, in milliseconds.
     pub fn set_clock(&mut self, ms: i64) {
         let sign = if ms < 0 { '-' } else { '+' };
         let whole = ms.unsigned_abs();
@@ -258,10 +256,6 @@ impl Node {
         )
         .unwrap();
         fs::rename(next, self.clock()).unwrap();
-    }
-
-    pub fn has_clock(&self) -> bool {
-        self.faketime.is_some()
     }
 
     /// Data and ballast; the data must outlive a small disk.

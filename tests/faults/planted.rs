@@ -16,6 +16,7 @@ use super::wire::Value;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_found() {
     within(
         "planted::a_write_on_one_node_that_is_emptied_is_found_lost_and_owners_that_differ_are_found",

@@ -18,6 +18,7 @@ use super::wire::{Value, Wire};
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn partitions_cut_the_ways_that_they_name_and_no_others() {
     within(
         "probes::partitions_cut_the_ways_that_they_name_and_no_others",
@@ -84,6 +85,7 @@ fn pings(net: &Net) -> Vec<((usize, usize), bool)> {
 }
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
     within(
         "probes::nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time",
@@ -105,10 +107,6 @@ fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
 }
 
 fn has_its_own_time(cluster: &mut Cluster) {
-    if !cluster.nodes[1].has_clock() {
-        println!("there is no libfaketime: clocks are right");
-        return;
-    }
     let time = |wire: &mut Wire| wire.say("TIME").items()[0].text().parse::<i64>().unwrap();
     let mut wires: Vec<Wire> = cluster
         .nodes
@@ -150,6 +148,7 @@ fn refuses_writes_while_its_disk_is_full(cluster: &Cluster) {
 /// What was sent into the cut must not be waited for: TCP would try it again after ever longer pauses.
 /// One node is alone, and one way is cut between the others. `REDYNAMO_CUT_SECONDS` makes it last longer.
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute() {
     within_beside_others(
         "probes::nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute",
@@ -188,6 +187,7 @@ fn nodes_see_each_other_a_moment_after_a_cut_that_swallowed_packets_for_a_minute
 }
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place() {
     within(
         "probes::a_node_that_is_emptied_or_has_an_older_disk_returns_to_its_place",

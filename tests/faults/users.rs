@@ -9,6 +9,7 @@ use super::net::{Cut, Layer, between};
 use super::wire::TIMEOUT;
 
 #[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
 fn no_right_that_one_side_of_a_cut_took_away_comes_back() {
     within(
         "users::no_right_that_one_side_of_a_cut_took_away_comes_back",

@@ -323,12 +323,6 @@ fn alerts() -> Vec<Value> {
         .collect()
 }
 
-/// What takes a program to test with must be there where nothing may be left out.
-fn skipped(why: &str) {
-    assert!(std::env::var_os("REDYNAMO_NO_SKIPS").is_none(), "{why}");
-    eprintln!("SKIPPED: {why}");
-}
-
 #[test]
 fn dashboards_keep_the_rules_of_grafanas_linter() {
     for (name, board) in boards() {
@@ -600,6 +594,7 @@ fn the_compose_file_has_everything_where_the_others_look_for_it() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_understands_every_expression() {
     let dir = tempfile::tempdir().unwrap();
     let mut rules = "groups:\n- name: shown\n  rules:\n".to_owned();
@@ -621,9 +616,9 @@ fn promtool_understands_every_expression() {
         .args(["check", "rules"])
         .arg(&shown)
         .arg(file("grafana/prometheus/alerts.yml"));
-    let Ok(output) = promtool.output() else {
-        return skipped("promtool (Debian: prometheus) is not installed");
-    };
+    let output = promtool
+        .output()
+        .expect("promtool (Debian: prometheus) is not installed");
     assert!(
         output.status.success(),
         "{}",

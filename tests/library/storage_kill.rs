@@ -16,7 +16,6 @@ use redynamo::storage::{
 };
 
 const DIR: &str = "REDYNAMO_KILL_TEST_DIR";
-const POLICY: &str = "REDYNAMO_KILL_TEST_POLICY";
 const TASKS: u64 = 4;
 
 #[test]
@@ -30,12 +29,15 @@ fn what_was_acknowledged_is_there_after_a_kill_when_nothing_is_synced() {
 }
 
 fn kill_and_check(policy: &str, rounds: u64) {
+    if let Some(dir) = std::env::var_os(DIR) {
+        return commit_until_killed(Path::new(&dir), policy);
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = [0; TASKS as usize];
     let mut rng = Rng::new(7);
     for round in 0..rounds {
         let lines = 20 + rng.below(400) as usize;
-        run_until_killed(dir.path(), policy, lines, &mut acknowledged);
+        run_until_killed(dir.path(), lines, &mut acknowledged);
         let found = check(dir.path());
         for (task, (found, said)) in found.iter().zip(&acknowledged).enumerate() {
             assert!(
@@ -48,16 +50,11 @@ fn kill_and_check(policy: &str, rounds: u64) {
 }
 
 /// Lets the child acknowledge `lines` commits, kills it, and takes down everything that it said.
-fn run_until_killed(dir: &Path, policy: &str, lines: usize, acknowledged: &mut [u64]) {
+fn run_until_killed(dir: &Path, lines: usize, acknowledged: &mut [u64]) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args([
-            "--exact",
-            "storage_kill::the_child_commits_until_killed",
-            "--nocapture",
-        ])
-        .env(DIR, dir)
-        .env(POLICY, policy);
+        .args(["--exact", thread::current().name().unwrap(), "--nocapture"])
+        .env(DIR, dir);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let said = BufReader::new(child.stdout.take().unwrap())
         .lines()
@@ -113,18 +110,15 @@ fn check(dir: &Path) -> [u64; TASKS as usize] {
     noted
 }
 
-#[test]
-fn the_child_commits_until_killed() {
-    let Some(dir) = std::env::var_os(DIR) else {
-        return;
-    };
-    let policy = if std::env::var(POLICY).unwrap() == "always" {
+/// What the child does.
+fn commit_until_killed(dir: &Path, policy: &str) {
+    let policy = if policy == "always" {
         SyncPolicy::Always
     } else {
         SyncPolicy::No
     };
-    let from = check(Path::new(&dir));
-    let store = DiskStore::open(Path::new(&dir), DiskOptions::default()).unwrap();
+    let from = check(dir);
+    let store = DiskStore::open(dir, DiskOptions::default()).unwrap();
     let committer = Committer::new(Arc::new(store), policy).unwrap();
     let thread = thread::spawn({
         let committer = committer.clone();
@@ -166,17 +160,16 @@ const COUNT: &[u8] = b"count";
 
 #[test]
 fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed() {
+    if let Some(dir) = std::env::var_os(DIR) {
+        return rewrite_until_killed(Path::new(&dir));
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut rng = Rng::new(11);
     let mut batches = 0;
     for round in 0..8 {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args([
-                "--exact",
-                "storage_kill::the_child_rewrites_until_killed",
-                "--nocapture",
-            ])
+            .args(["--exact", thread::current().name().unwrap(), "--nocapture"])
             .env(DIR, dir.path());
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let said = child.stdout.take().unwrap();
@@ -222,12 +215,9 @@ fn rows_are_those_of_the_last_batch_when_a_process_that_rewrites_them_is_killed(
     }
 }
 
-#[test]
-fn the_child_rewrites_until_killed() {
-    let Some(dir) = std::env::var_os(DIR) else {
-        return;
-    };
-    let store = open_small(Path::new(&dir));
+/// What the child does.
+fn rewrite_until_killed(dir: &Path) {
+    let store = open_small(dir);
     for batch in count_of(&store) + 1.. {
         let row = row_of(batch);
         let change = match value_after(row, batch) {

@@ -7,7 +7,7 @@ Two nodes serve, a third joins, and then what may happen to them does (see FAULT
 minute that was not there before, and show on the overview; none may fire when all is well again. At last every expression of
 every dashboard must have been above 0 at some time, but for those that say why not (see STILL).
 Prints a line for each check: `ok NAME` or `not ok NAME: WHY`; the last is `N passed, N failed`. Takes two minutes. Needs root for
-namespaces, and leaves the cluster out without them, unless REDYNAMO_NO_SKIPS is set; with --pictures, matplotlib as well.
+namespaces; with --pictures, matplotlib as well.
 """
 
 import argparse
@@ -326,9 +326,7 @@ def main():
         with tempfile.TemporaryDirectory(prefix="redynamo-prometheus-") as directory:
             watch(pathlib.Path(directory), options, tally)
     else:
-        why = "this machine allows no namespaces, so there is no cluster to watch"
-        print(f"SKIPPED: {why}")
-        tally.check("nothing is left out", os.environ.get("REDYNAMO_NO_SKIPS") and why)
+        tally.check("a cluster is watched", "this machine allows no namespaces")
     print(f"{tally.passed} passed, {tally.failed} failed")
     sys.exit(1 if tally.failed else 0)
 

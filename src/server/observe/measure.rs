@@ -538,6 +538,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs promtool"]
     fn promtool_finds_nothing_to_complain_of() {
         let mut command = Command::new("promtool");
         command
@@ -545,10 +546,9 @@ mod tests {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let Ok(mut promtool) = command.spawn() else {
-            eprintln!("skipped: promtool (Debian: prometheus) is not installed");
-            return;
-        };
+        let mut promtool = command
+            .spawn()
+            .expect("promtool (Debian: prometheus) is not installed");
         promtool
             .stdin
             .take()

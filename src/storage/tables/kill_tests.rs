@@ -12,6 +12,7 @@ use super::{Marker, Space};
 use crate::base::rng::Rng;
 
 const DIR: &str = "REDYNAMO_MOVE_TEST_DIR";
+const THIS_TEST: &str = "storage::tables::moving::kills::rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed";
 /// What changes files, or their names.
 const CALLS: &str =
     "write,pwrite64,openat,rename,renameat,renameat2,unlink,unlinkat,fsync,fdatasync,ftruncate";
@@ -35,17 +36,10 @@ fn changes(batch: u64) -> Changes {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
-    if Command::new("strace")
-        .args(["--quiet=all", "--output=/dev/null", "true"])
-        .status()
-        .is_err()
-    {
-        assert!(
-            std::env::var_os("REDYNAMO_NO_SKIPS").is_none(),
-            "strace is not installed"
-        );
-        return println!("SKIPPED: strace is not installed");
+    if let Some(path) = std::env::var_os(DIR) {
+        return move_rows_until_killed(Path::new(&path));
     }
     let tmp = tempfile::tempdir().unwrap();
     let mut rng = Rng::new(3);
@@ -67,13 +61,13 @@ fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
         ]);
         command
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", CHILD])
+            .args(["--ignored", "--exact", THIS_TEST])
             .env(DIR, tmp.path());
         command
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .status()
-            .unwrap();
+            .expect("strace is not installed");
         let (_dir, tables) = open(tmp.path());
         // A batch that was not written to its end is written again, as it would be from the write-ahead log.
         let now = tables.marker().unwrap().segment + 1;
@@ -105,14 +99,9 @@ fn rows_are_those_of_the_last_batch_wherever_in_a_move_a_process_is_killed() {
     );
 }
 
-const CHILD: &str = "storage::tables::moving::kills::the_child_moves_rows_until_it_is_killed";
-
-#[test]
-fn the_child_moves_rows_until_it_is_killed() {
-    let Some(path) = std::env::var_os(DIR) else {
-        return;
-    };
-    let (_dir, tables) = open(Path::new(&path));
+/// What the process below strace does.
+fn move_rows_until_killed(path: &Path) {
+    let (_dir, tables) = open(path);
     let written = tables.marker().unwrap().segment;
     for batch in written + 1..=written + BATCHES {
         tables

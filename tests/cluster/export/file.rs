@@ -43,10 +43,9 @@ fn assert_refused(run: &Output, why: &str) {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_are() {
-    let Some(probe) = Redis::start(&[]) else {
-        return;
-    };
+    let probe = Redis::start(&[]);
     let mut cluster = Cluster::of(4, PATIENT);
     let port = cluster.nodes[0].port;
     let dir = tempfile::tempdir().unwrap();
@@ -74,9 +73,9 @@ fn a_redis_loads_the_whole_cluster_while_one_node_is_down_and_nothing_while_two_
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_file_has_no_write_without_those_acknowledged_before_it() {
     const COUNTERS: usize = 16;
-    let Some(_) = Redis::start(&[]) else { return };
     let cluster = Cluster::of(3, PATIENT);
     let port = cluster.nodes[0].port;
     let dir = tempfile::tempdir().unwrap();
@@ -113,8 +112,8 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn redis_cli_gets_all_keys_in_standalone_mode_and_those_of_a_node_on_the_other() {
-    let Some(_) = Redis::start(&[]) else { return };
     let modes: [u16; 2] = free_ports();
     let cluster = Cluster::placed(2, PATIENT, |node| {
         node.words.extend([
@@ -173,10 +172,9 @@ fn the_version_is_the_oldest_that_holds_the_data_and_an_older_one_says_what_it_d
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_length_that_servers_encode_differently_is_written_for_the_one_that_is_named() {
-    let Some(probe) = Redis::start(&["--rdbcompression", "no"]) else {
-        return;
-    };
+    let probe = Redis::start(&["--rdbcompression", "no"]);
     let cluster = Cluster::of(1, PATIENT);
     let port = cluster.nodes[0].port;
     let dir = tempfile::tempdir().unwrap();

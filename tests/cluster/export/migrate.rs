@@ -17,10 +17,9 @@ fn payload(reply: Value) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn keys_and_functions_of_a_redis_move_in_and_out_again() {
-    let Some(redis) = Redis::start(&[]) else {
-        return;
-    };
+    let redis = Redis::start(&[]);
     let cluster = Cluster::of(3, PATIENT);
     Writer::new(redis.knows("HEXPIRE") && !redis.is_valkey()).fill(&mut redis.wire());
     redis.wire().call(&["FUNCTION", "LOAD", LIBRARY]);

@@ -7,7 +7,6 @@ use std::process::{Child, Command};
 use tempfile::TempDir;
 
 use crate::process::{eventually, free_ports, is_starting};
-use crate::skip::skip;
 use crate::wire::{Value, Wire};
 
 pub struct Redis {
@@ -23,7 +22,7 @@ pub fn tool(name: &str) -> Command {
 }
 
 impl Redis {
-    pub fn start(words: &[&str]) -> Option<Redis> {
+    pub fn start(words: &[&str]) -> Redis {
         let [port] = free_ports();
         let dir = tempfile::tempdir().unwrap();
         let mut command = tool("server");
@@ -39,19 +38,16 @@ impl Redis {
             .args(["--sanitize-dump-payload", "yes"])
             .args(words)
             .current_dir(&dir);
-        let Ok(child) = command
+        let child = command
             .stdout(File::create(dir.path().join("log")).unwrap())
             .spawn()
-        else {
-            skip("there is no redis-server");
-            return None;
-        };
+            .expect("redis-server is not installed");
         let redis = Redis { port, child, dir };
         let ping = || Wire::open(port)?.try_call(&["PING"]);
         eventually("Redis answers", || {
             ping().is_ok_and(|answer| !is_starting(&answer))
         });
-        Some(redis)
+        redis
     }
 
     /// Checks a file with `redis-check-rdb`, and starts with it.
@@ -64,7 +60,7 @@ impl Redis {
         );
         let dir = file.parent().unwrap().to_str().unwrap();
         let name = file.file_name().unwrap().to_str().unwrap();
-        Redis::start(&["--dir", dir, "--dbfilename", name]).unwrap()
+        Redis::start(&["--dir", dir, "--dbfilename", name])
     }
 
     pub fn pid(&self) -> u32 {

@@ -37,10 +37,9 @@ fn assert_follows(node: &Node, redis: &Redis) {
 
 /// `REDYNAMO_FUZZ` says how many changes are made.
 #[test]
+#[ignore = "needs redis-server"]
 fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies() {
-    let Some(redis) = Redis::start(&[]) else {
-        return;
-    };
+    let redis = Redis::start(&[]);
     let mut cluster = Cluster::of(3, PATIENT);
     let mut writer = Writer::new(redis.knows("HEXPIRE"));
     let mut wire = cluster.nodes[1].wire();
@@ -74,10 +73,9 @@ fn a_replica_gets_the_snapshot_and_every_change_and_starts_over_when_a_node_dies
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_small_change_to_a_large_collection_is_sent_as_one() {
-    let Some(redis) = Redis::start(&[]) else {
-        return;
-    };
+    let redis = Redis::start(&[]);
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     let mut wire = cluster.nodes[0].wire();
@@ -115,6 +113,7 @@ fn a_small_change_to_a_large_collection_is_sent_as_one() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_replica_follows_over_tls_for_as_long_as_its_user_may() {
     let certificates = Certificates::new();
     let (node, port) = certificates.node(&["--user", "out on >pw +psync +replconf +ping"]);
@@ -135,9 +134,7 @@ fn a_replica_follows_over_tls_for_as_long_as_its_user_may() {
         .map(|[name, path]| [format!("--{name}"), path])
         .concat();
     words.extend(files.iter().map(String::as_str));
-    let Some(redis) = Redis::start(&words) else {
-        return;
-    };
+    let redis = Redis::start(&words);
     catch_up(&node, &redis);
     ok(&mut node.wire(), &["ACL SETUSER out -psync"]);
     node.wait_until_it_says("lost the right to follow");

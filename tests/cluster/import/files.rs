@@ -12,10 +12,9 @@ use crate::process::{Cluster, eventually};
 use crate::wire::{Value, request};
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
-    let Some(source) = Redis::start(&["--maxmemory-policy", "allkeys-lru"]) else {
-        return;
-    };
+    let source = Redis::start(&["--maxmemory-policy", "allkeys-lru"]);
     let mut target = Cluster::of(1, &[]);
     let node = &mut target.nodes[0];
     fill(from_ref(&source), 8000);
@@ -30,6 +29,7 @@ fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn an_aof_is_replayed_with_and_without_an_rdb_head() {
     for head in ["yes", "no"] {
         let words = [
@@ -40,9 +40,7 @@ fn an_aof_is_replayed_with_and_without_an_rdb_head() {
             "--appendfsync",
             "no",
         ];
-        let Some(source) = Redis::start(&words) else {
-            return;
-        };
+        let source = Redis::start(&words);
         let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
         source.wire().say("CONFIG SET aof-timestamp-enabled yes");
         fill(sources, 300);
@@ -97,10 +95,9 @@ fn nothing_expires_during_a_replay_and_a_cut_transaction_is_left_out() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn what_does_not_fit_is_named_and_stops_nothing() {
-    let Some(source) = Redis::start(&["--databases", "32"]) else {
-        return;
-    };
+    let source = Redis::start(&["--databases", "32"]);
     let target = Cluster::of(1, &["--proto-max-bulk-len", "1mb"]);
     let (node, long) = (&target.nodes[0], "x".repeat(70_000));
     source.run(&format!(
@@ -137,10 +134,9 @@ fn what_does_not_fit_is_named_and_stops_nothing() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let (node, ours) = (&target.nodes[0], &mut target.nodes[0].wire());
     source.run("RPUSH both theirs; SET a 1; SELECT 1; RPUSH last one two three");
@@ -174,10 +170,9 @@ fn a_broken_file_or_a_full_disk_costs_nothing_that_was_there() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn the_reader_notices_every_cut_and_every_changed_byte() {
-    let Some(source) = Redis::start(&["--rdbcompression", "no"]) else {
-        return;
-    };
+    let source = Redis::start(&["--rdbcompression", "no"]);
     fill(from_ref(&source), 10);
     source.run("DEL user:0:hash user:0:set user:0:zset user:0:list user:0:stream user:1:lengths user:2:long");
     let read = |bytes: &[u8]| -> Result<u64, rdb::RdbError> {

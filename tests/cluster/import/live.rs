@@ -6,7 +6,6 @@ use super::data::{Writer, assert_equal, change, fill};
 use super::rig::{Importer, Redis, run, setting, time_limit};
 use crate::certificates::Certificates;
 use crate::process::{Cluster, Node, eventually, free_ports, signal};
-use crate::skip::skip;
 use crate::wire::Value;
 
 fn load() -> (usize, usize) {
@@ -34,10 +33,9 @@ fn until_it_has(node: &Node, line: &str, wanted: impl Into<Value>) {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_server_under_load_is_copied_exactly() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let (sources, target, (keys, rate)) = (from_ref(&source), Cluster::of(1, &[]), load());
     fill(sources, keys);
     let writer = Writer::start(sources, keys, rate);
@@ -51,10 +49,9 @@ fn a_server_under_load_is_copied_exactly() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
-    let Some(sources) = Redis::cluster() else {
-        return;
-    };
+    let sources = Redis::cluster();
     let (mut target, (keys, rate)) = (three_nodes(), load());
     fill(&sources, keys);
     let writer = Writer::start(&sources, keys, rate);
@@ -83,10 +80,9 @@ fn a_cluster_under_load_is_copied_exactly_although_nodes_are_killed() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
-    let Some(mut sources) = Redis::cluster() else {
-        return;
-    };
+    let mut sources = Redis::cluster();
     let (target, [bus], url) = (Cluster::of(1, &[]), free_ports(), sources[1].url());
     let replica = Redis::start(&[
         "--cluster-enabled",
@@ -135,10 +131,9 @@ fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let mut target = three_nodes();
     let importer = Importer::start(&source.url(), &target.nodes[0], "--retry 90").caught_up();
     let push = |value| {
@@ -169,11 +164,9 @@ fn writes_that_only_a_dead_node_had_do_not_count_twice_when_it_returns() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
-    let Some(source) = Redis::start(&["--repl-backlog-size", "32mb", "--repl-diskless-sync", "no"])
-    else {
-        return;
-    };
+    let source = Redis::start(&["--repl-backlog-size", "32mb", "--repl-diskless-sync", "no"]);
     let (sources, target) = (from_ref(&source), Cluster::of(1, &[]));
     let (node, start) = (&target.nodes[0], || {
         Importer::start(&source.url(), &target.nodes[0], "")
@@ -202,10 +195,9 @@ fn it_continues_without_a_new_snapshot_after_breaks_and_kills() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
     source.run("HSET session a 1; PEXPIRE session 3000; SET seen yes");
@@ -220,10 +212,9 @@ fn a_key_that_expired_here_while_the_source_extended_it_comes_back_whole() {
 
 /// Only commands of Redis 3, so that it also runs with servers that send relative expiries and have no streams.
 #[test]
+#[ignore = "needs redis-server"]
 fn expiries_that_are_applied_late_are_exact() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     source.run("HSET session a 1");
     let importer = Importer::start(&source.url(), &target.nodes[0], "").caught_up();
@@ -235,10 +226,9 @@ fn expiries_that_are_applied_late_are_exact() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn flushes_and_new_snapshots_remove_only_what_was_imported() {
-    let Some(source) = Redis::start(&["--repl-backlog-size", "16kb"]) else {
-        return;
-    };
+    let source = Redis::start(&["--repl-backlog-size", "16kb"]);
     let target = Cluster::of(1, &[]);
     let (node, start) = (&target.nodes[0], |words| {
         Importer::start(&source.url(), &target.nodes[0], words)
@@ -269,10 +259,9 @@ fn flushes_and_new_snapshots_remove_only_what_was_imported() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn filters_and_databases_apply_to_changes_too() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let ours = &mut target.nodes[0].wire();
     run(ours, "SELECT 3; RPUSH app:taken old");
@@ -303,10 +292,9 @@ fn filters_and_databases_apply_to_changes_too() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn libraries_and_the_commands_of_newer_servers_are_followed() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let target = Cluster::of(1, &[]);
     let (theirs, ours) = (&mut source.wire(), &mut target.nodes[0].wire());
     let code = |name| {
@@ -348,10 +336,9 @@ fn libraries_and_the_commands_of_newer_servers_are_followed() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
-    let Some(mut source) = Redis::start(&[]) else {
-        return;
-    };
+    let mut source = Redis::start(&[]);
     let (target, url) = (Cluster::of(1, &[]), source.url());
     let start = |words| Importer::start(&url, &target.nodes[0], words);
     source.run("SET a 1");
@@ -367,10 +354,9 @@ fn a_source_that_dies_or_returns_empty_leaves_the_copy_alone() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn it_logs_in_over_tls_and_reads_one_database() {
-    let Some(source) = Redis::start(&[]) else {
-        return;
-    };
+    let source = Redis::start(&[]);
     let (certificates, [port], target) = (Certificates::new(), free_ports(), Cluster::of(1, &[]));
     let theirs = &mut source.wire();
     for [name, value] in certificates
@@ -378,9 +364,10 @@ fn it_logs_in_over_tls_and_reads_one_database() {
         .into_iter()
         .chain([["tls-port".to_owned(), port.to_string()]])
     {
-        if theirs.call(&["CONFIG", "SET", &name, &value]).is_error() {
-            return skip("redis-server has no TLS");
-        }
+        assert!(
+            !theirs.call(&["CONFIG", "SET", &name, &value]).is_error(),
+            "redis-server has no TLS"
+        );
     }
     let rights =
         "~* +@read +@transaction +psync +replconf +info +select +time +command +cluster|slots";

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use crate::process::{Node, TIMEOUT, eventually, free_ports, program, signal};
-use crate::skip::skip;
 use crate::wire::{Value, Wire};
 
 pub fn setting(name: &str) -> Option<usize> {
@@ -40,8 +39,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// None, and the test is skipped, if there is no such program.
-    pub fn start(words: &[&str]) -> Option<Redis> {
+    pub fn start(words: &[&str]) -> Redis {
         let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
         let mut command =
             Command::new(std::env::var("REDYNAMO_IMPORT_SERVER").unwrap_or("redis-server".into()));
@@ -58,10 +56,7 @@ impl Redis {
             .args(words)
             .current_dir(&dir)
             .stdout(Stdio::null());
-        let child = command
-            .spawn()
-            .inspect_err(|_| skip("redis-server is not installed"))
-            .ok()?;
+        let child = command.spawn().expect("redis-server is not installed");
         let redis = Redis {
             port,
             dir,
@@ -69,19 +64,15 @@ impl Redis {
             child,
         };
         eventually("redis-server listens", || Wire::open(port).is_ok());
-        Some(redis)
+        redis
     }
 
     /// Three primaries with a third of the slots each.
-    pub fn cluster() -> Option<Vec<Redis>> {
-        if Redis::start(&[])?.version() < (7, 0) {
-            skip("redis-server is older than 7.0");
-            return None;
-        }
+    pub fn cluster() -> Vec<Redis> {
         let buses = free_ports::<3>().map(|port| port.to_string());
         let start =
             |bus: &String| Redis::start(&["--cluster-enabled", "yes", "--cluster-port", bus]);
-        let all: Vec<Redis> = buses.iter().map(start).collect::<Option<_>>()?;
+        let all: Vec<Redis> = buses.iter().map(start).collect();
         // Primaries with equal epochs raise them at some later time, which may undo a failover.
         for (epoch, redis) in (1..).zip(&all) {
             redis.run(&format!("CLUSTER SET-CONFIG-EPOCH {epoch}"));
@@ -101,7 +92,7 @@ impl Redis {
             all.iter()
                 .all(|one| one.run("CLUSTER INFO").text().contains("state:ok"))
         });
-        Some(all)
+        all
     }
 
     pub fn wire(&self) -> Wire {

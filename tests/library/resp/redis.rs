@@ -1,5 +1,4 @@
-//! Given equal bytes, redynamo must answer and close as a real redis-server does. Where
-//! redis-server is not installed these tests say so and pass.
+//! Given equal bytes, redynamo must answer and close as a real redis-server does.
 
 use super::{decode, hostile};
 use bytes::BytesMut;
@@ -22,18 +21,16 @@ fn limits(authenticated: bool) -> Limits {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn malformed_requests_get_the_answers_of_redis() {
-    let Some(redis) = Redis::start(&[]) else {
-        return;
-    };
+    let redis = Redis::start(&[]);
     compare_streams(&redis, true);
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn malformed_requests_before_auth_get_the_answers_of_redis() {
-    let Some(redis) = Redis::start(&["--requirepass", "secret"]) else {
-        return;
-    };
+    let redis = Redis::start(&["--requirepass", "secret"]);
     compare_streams(&redis, false);
 }
 
@@ -84,6 +81,7 @@ fn streams() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn integers_are_those_of_redis() {
     let edges = "0|-0|+1|01| 1|1 |-|--1|1.0|1e3|0x1|9223372036854775807|9223372036854775808|-9223372036854775808";
     compare_commands(
@@ -105,6 +103,7 @@ fn integers_are_those_of_redis() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn floats_are_read_as_redis_reads_them() {
     let edges =
         "inf|-Infinity|+inf|nan|0x1p4|0x|1e400|1e-400|3e-324|2e-324|.|1.|.5|1e|1e+5| 1|1 |-0x.8P-2";
@@ -132,6 +131,7 @@ fn floats_are_read_as_redis_reads_them() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn sums_of_floats_are_those_of_redis() {
     let mut rng = Rng::new(7);
     let mut number = move || {
@@ -163,6 +163,7 @@ fn sums_of_floats_are_those_of_redis() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
 fn patterns_match_as_in_redis() {
     let patterns = texts("**??[[]]^--\\abAB", 1_500);
     compare_commands(
@@ -201,9 +202,7 @@ type Exchange = (Vec<String>, Reply);
 
 /// Sends each group of commands to Redis and compares its answers with ours, as bytes.
 fn compare_commands(groups: impl Iterator<Item = Vec<Exchange>>) {
-    let Some(redis) = Redis::start(&[]) else {
-        return;
-    };
+    let redis = Redis::start(&[]);
     for group in groups {
         let mut wire = BytesMut::new();
         let mut expected = BytesMut::new();
@@ -229,8 +228,7 @@ struct Redis {
 }
 
 impl Redis {
-    /// None, and a line that says so, where there is no redis-server.
-    fn start(options: &[&str]) -> Option<Self> {
+    fn start(options: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("redis.sock");
         let server = Command::new("redis-server")
@@ -247,18 +245,15 @@ impl Redis {
             .args(options)
             .current_dir(dir.path())
             .stdout(Stdio::null())
-            .spawn();
-        let Ok(server) = server else {
-            println!("skipped: redis-server is not installed, so there is nothing to compare with");
-            return None;
-        };
+            .spawn()
+            .expect("redis-server is not installed");
         let redis = Redis {
             server,
             socket,
             _dir: dir,
         };
         redis.wait_until_it_listens();
-        Some(redis)
+        redis
     }
 
     fn wait_until_it_listens(&self) {
