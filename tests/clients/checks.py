@@ -4,10 +4,16 @@ import sys
 import traceback
 
 
+class Lacking(Exception):
+    """The machine lacks something that a check needs and that cannot be installed. The check counts as skipped."""
+
+
 def check(name, function, *args):
     """Runs one check; whatever it raises is its failure."""
     try:
         function(*args)
+    except Lacking as lacking:
+        say(f"skipped {name}: needs {lacking}")
     except Exception as error:  # noqa: BLE001: a check may fail in any way
         frames = traceback.extract_tb(error.__traceback__)
         where = next(frame for frame in reversed(frames) if "/tests/clients/" in frame.filename)

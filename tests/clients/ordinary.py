@@ -16,7 +16,7 @@ import threading
 import time
 
 import nodes
-from checks import check, equal
+from checks import Lacking, check, equal
 from nodes import ask
 
 PROGRAM = os.path.abspath(sys.argv[1])
@@ -87,12 +87,11 @@ def await_live(port, count):
     eventually(lambda: run("status", "--port", str(port))[1].count(" live ") == count)
 
 
-def has_ipv6():
+def require_ipv6():
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        return False
-    return True
+    except OSError as error:
+        raise Lacking("IPv6") from error
 
 
 def file_is_read(content):
@@ -179,8 +178,7 @@ def keepalive_probes():
 
 
 def moved_to_ipv6():
-    if not has_ipv6():
-        return
+    require_ipv6()
     port = nodes.free_base(4)
     words = lambda at: ["--bind", "::1", "--node-name", f"node-{at}", "--cluster-port", str(port + 2 + at)]
     with node(*words(0), port=port, host="::1"), socket.create_connection(("::1", port + 2)) as connection:
@@ -311,8 +309,7 @@ def control_group():
 
 def moving_to_ipv6():
     """redis-py keeps its port, and takes all before the last colon for the host."""
-    if not has_ipv6():
-        return
+    require_ipv6()
     with node("--bind", "127.0.0.1", "--node-name", "first", "--dir", "first") as port:
         words = ["--bind", "::1", "--node-name", "second", "--dir", "second", "--join", f"127.0.0.1:{port + 10000}"]
         with node(*words, port=port, host="::1"), socket.create_connection(("127.0.0.1", port), nodes.PATIENCE) as client:

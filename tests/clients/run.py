@@ -4,12 +4,13 @@
     tests/clients/run.py [--binary target/release/redynamo] [--show] [--install] [SUITE ...]
 
 A suite is a script in its library's language. It gets the ports as words and the port of a node with a password in
-SECURED_PORT, those of the cluster face in CLUSTER_PORTS, and prints a line for each check: `ok NAME` or `not ok NAME: WHY`.
+SECURED_PORT, those of the cluster face in CLUSTER_PORTS, and prints a line for each check: `ok NAME`, `not ok NAME: WHY` or
+`skipped NAME: WHY`.
 With `!kill PORT` and `!start PORT` it has this program kill a node (SIGKILL) and start it again, with `!join 0` and
 `!leave 0` has one more come and go (`!drain 0` between them), and then reads `done`. Libraries are installed below target/;
 `--install` does only that.
 
-The last line is `N passed, N failed`. With `--show` there is also what the suites measured.
+The last line is `N passed, N failed, N skipped`. With `--show` there is also what the suites measured.
 """
 
 import argparse
@@ -55,7 +56,7 @@ def main():
     tally = Tally(options.show)
     with tempfile.TemporaryDirectory(prefix="redynamo-clients-") as directory:
         run_all(suites, os.path.abspath(options.binary), pathlib.Path(directory), tally)
-    print(f"{tally.passed} passed, {tally.failed} failed")
+    print(f"{tally.passed} passed, {tally.failed} failed, {tally.skipped} skipped")
     sys.exit(1 if tally.failed or not tally.passed else 0)
 
 
@@ -147,6 +148,9 @@ def run_suite(title, command, ports, secured, orders, tally):
             elif line.startswith("not ok "):
                 name, _, why = line.removeprefix("not ok ").partition(": ")
                 tally.note(title, name, False, why)
+            elif line.startswith("skipped "):
+                tally.skipped += 1
+                print(f"{title}: {line}", flush=True)
             elif line.startswith("!"):
                 order, port = line[1:].split()
                 orders[order](int(port))
@@ -173,7 +177,7 @@ class Tally:
     """How many checks passed and failed."""
 
     def __init__(self, shows):
-        self.passed = self.failed = 0
+        self.passed = self.failed = self.skipped = 0
         # Whether lines are wanted that are no checks.
         self.shows = shows
 

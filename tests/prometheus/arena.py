@@ -13,6 +13,7 @@ import time
 
 INSIDE = "REDYNAMO_TEST_ARENA"
 NAMESPACES = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+DEFAULTS = pathlib.Path(__file__).resolve().parent.parent / "common" / "defaults.conf"
 DISK = "size=200m"
 PATIENCE = 60
 PORT, PEER_PORT, ADMIN_PORT = 6379, 16379, 26379
@@ -95,6 +96,7 @@ class Node:
 
     def start(self, *more):
         environment = {name: value for name, value in os.environ.items() if not name.startswith("REDYNAMO_")}
+        environment["REDYNAMO_DEFAULTS"] = str(DEFAULTS)
         if library := next(iter(glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")), None):
             environment |= {"LD_PRELOAD": library, "FAKETIME_TIMESTAMP_FILE": str(self.clock), "FAKETIME_NO_CACHE": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         with open(self.log, "ab") as log:

@@ -159,7 +159,8 @@ def run_starting(redis, unit, binary, log=None):
         preloads = unit in LOADING and log is not None
         preload = f'{shlex.quote(str(HERE / "preload.py"))} {program} "$1"\n' if preloads else ""
         # The suite waits for this line of a Redis.
-        server.write_text(f'#!/bin/sh\n{preload}echo " PID: $$ Server initialized"\nexec {program} "$@" --pidfile ""\n')
+        defaults = f"export REDYNAMO_DEFAULTS={shlex.quote(nodes.DEFAULTS)}\n"
+        server.write_text(f'#!/bin/sh\n{defaults}{preload}echo " PID: $$ Server initialized"\nexec {program} "$@" --pidfile ""\n')
         server.chmod(0o755)
         command = ["tclsh", "tests/test_helper.tcl", "--single", unit, "--durable", "--clients", "1"]
         command += ["--baseport", str(nodes.free_base(100)), "--portcount", "100"]

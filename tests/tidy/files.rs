@@ -10,7 +10,6 @@ const BANNED: &[&str] = &[
     "for now,",
     "for now.",
     "FIXME",
-    "#[ignore]",
 ];
 
 /// Lines that a file should not, and must not exceed.

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+mod builds;
 mod citations;
 mod files;
 mod imports;
@@ -11,4 +12,5 @@ mod names;
 mod rooms;
 mod source;
 mod style;
+mod tiers;
 mod walls;

@@ -1,0 +1,48 @@
+//! Every ignored test is run by one tier of `.ci/run`, which tells them apart by the name of their module.
+
+use super::source::{Source, check};
+
+/// Ignored tests whose reason does not fit their place: "long: ..." within a module called `long`, else "needs ...".
+fn misplaced(source: &Source) -> Vec<String> {
+    if source.path.starts_with("tests/tidy/") {
+        return Vec::new();
+    }
+    let is_long_file = source.path.ends_with("/long.rs") || source.path.contains("/long/");
+    let mut end_of_long = None;
+    let mut found = Vec::new();
+    for (at, line) in source.text.lines().enumerate() {
+        if let Some(indent) = line.strip_suffix("mod long {") {
+            end_of_long = Some(format!("{indent}}}"));
+        } else if end_of_long.as_deref() == Some(line) {
+            end_of_long = None;
+        } else if let Some(reason) = line.trim_start().strip_prefix("#[ignore") {
+            let is_long = is_long_file || end_of_long.is_some();
+            let wanted = if is_long { "long: " } else { "needs " };
+            if !reason.starts_with(&format!(" = \"{wanted}")) {
+                found
+                    .push(source.report(at + 1, &format!("the reason must begin with '{wanted}'")));
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn ignored_tests_say_which_tier_runs_them() {
+    check(misplaced);
+}
+
+#[test]
+fn a_test_in_the_wrong_tier_is_found() {
+    for (text, expected) in [
+        ("#[ignore = \"needs strace\"]", 0),
+        ("mod long {\n    #[ignore = \"long: a minute\"]\n}", 0),
+        ("#[ignore]", 1),
+        ("#[ignore = \"fails at times\"]", 1),
+        ("mod long {\n    #[ignore = \"needs strace\"]\n}", 1),
+        ("mod long {\n}\n#[ignore = \"long: a minute\"]", 1),
+    ] {
+        let found = misplaced(&Source::new("tests/a.rs", text));
+        assert_eq!(found.len(), expected, "{text}");
+    }
+}
