@@ -2,7 +2,7 @@
 
 mod support {
     use std::io::Write;
-    use std::process::{Command, Output, Stdio};
+    use std::process::{Output, Stdio};
 
     /// Runs the program and waits for its end.
     pub fn redynamo(words: &[&str], stdin: &str) -> Output {

@@ -89,8 +89,7 @@ fn a_failover_of_the_source_is_followed_and_resharding_is_refused() {
         "yes",
         "--cluster-port",
         &bus.to_string(),
-    ])
-    .unwrap();
+    ]);
     sources.iter().for_each(|source| {
         drop(source.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", replica.port)))
     });
