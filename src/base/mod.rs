@@ -8,6 +8,7 @@ pub mod extended;
 pub mod glob;
 pub mod headroom;
 pub mod id;
+pub mod invariant;
 pub mod kind;
 pub mod lanes;
 pub mod latency;

@@ -217,6 +217,7 @@ pub struct TestReplica {
 impl TestReplica {
     /// An empty replica.
     pub fn new(actor: u64) -> TestReplica {
+        redynamo::base::invariant::start_checking();
         TestReplica {
             actor: ActorId(actor),
             now: 1_000_000,

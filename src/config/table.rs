@@ -508,6 +508,8 @@ const SECURITY: &[Directive] = &[
         .doc("Clients that may be connected for more than a second without having logged in; of more the oldest go."),
     ours("enable-debug-command", SettingKind::Choice(redis::PROTECTED_ACTION), "no", Fixed)
         .doc("Who may use DEBUG: nobody (no), clients of this machine (local), everybody (yes)."),
+    ours("check-invariants", SettingKind::Bool, "no", Fixed)
+        .doc("Also run the costly assertions about this node's own state, as tests do. The node stops when one fails."),
 ];
 
 const REQUIREMENT: SettingKind = SettingKind::Choice(&["no", "yes", "optional"]);

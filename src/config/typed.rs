@@ -129,6 +129,8 @@ pub struct Config {
     pub busy_reply_threshold: u64,
     /// Milliseconds after which a script is ended; 0: never.
     pub script_timeout_ms: u64,
+    /// Whether the costly assertions run too.
+    pub check_invariants: bool,
     /// How long a node that stops waits for clients that it told to go elsewhere.
     pub shutdown_timeout: Duration,
     /// How long a command takes that belongs into the slow log; `None`: none does.
@@ -272,6 +274,7 @@ impl Config {
             keyspace_events: values.owned("notify-keyspace-events"),
             busy_reply_threshold: values.number("busy-reply-threshold")?,
             script_timeout_ms: values.number("script-timeout-ms")?,
+            check_invariants: values.yes("check-invariants"),
             shutdown_timeout: Duration::from_secs(values.number("shutdown-timeout")?),
             slowlog_slower_than: u64::try_from(values.number::<i64>("slowlog-log-slower-than")?)
                 .ok()

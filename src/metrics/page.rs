@@ -11,6 +11,7 @@ use metrics::{Key, KeyName, Label, Level, Metadata, Recorder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 
 use super::{Metric, MetricKind, declared, redis};
+use crate::base::invariant::check;
 
 /// A page that is being written.
 pub struct MetricsPage {
@@ -50,7 +51,11 @@ impl MetricsPage {
 
     /// Writes a counter; `labels` in the order in which they are declared.
     pub fn count(&mut self, metric: &Metric, labels: &[&str], value: u64) {
-        debug_assert_eq!(metric.kind, MetricKind::Counter, "{}", metric.name);
+        check!(
+            metric.kind == MetricKind::Counter,
+            "{} is of another kind",
+            metric.name
+        );
         self.recorder
             .register_counter(&key(metric, labels), &ABOUT)
             .absolute(value);
@@ -58,7 +63,11 @@ impl MetricsPage {
 
     /// Writes a gauge.
     pub fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
-        debug_assert_eq!(metric.kind, MetricKind::Gauge, "{}", metric.name);
+        check!(
+            metric.kind == MetricKind::Gauge,
+            "{} is of another kind",
+            metric.name
+        );
         self.recorder
             .register_gauge(&key(metric, labels), &ABOUT)
             .set(value.into());
@@ -80,7 +89,11 @@ impl MetricsPage {
         metric: &Metric,
         all: impl IntoIterator<Item = (L, f64)>,
     ) {
-        debug_assert_eq!(metric.kind, MetricKind::Fractions, "{}", metric.name);
+        check!(
+            metric.kind == MetricKind::Fractions,
+            "{} is of another kind",
+            metric.name
+        );
         self.head(metric, "counter");
         for (labels, value) in all {
             self.line(format_args!(
@@ -97,7 +110,11 @@ impl MetricsPage {
         metric: &Metric,
         all: impl IntoIterator<Item = (L, Timings)>,
     ) {
-        debug_assert_eq!(metric.kind, MetricKind::Histogram, "{}", metric.name);
+        check!(
+            metric.kind == MetricKind::Histogram,
+            "{} is of another kind",
+            metric.name
+        );
         self.head(metric, "histogram");
         let name = metric.name;
         for (
@@ -158,7 +175,11 @@ static ABOUT: Metadata<'static> = Metadata::new("redynamo", Level::INFO, None);
 
 /// Labels as they stand behind a name; `last` is one more.
 fn labelled(metric: &Metric, values: &[impl AsRef<str>], last: &str) -> String {
-    debug_assert_eq!(metric.labels.len(), values.len(), "{}", metric.name);
+    check!(
+        metric.labels.len() == values.len(),
+        "{} has other labels",
+        metric.name
+    );
     let escaped = |value: &str| {
         value
             .replace('\\', r"\\")
@@ -181,7 +202,11 @@ fn labelled(metric: &Metric, values: &[impl AsRef<str>], last: &str) -> String {
 }
 
 fn key(metric: &Metric, labels: &[&str]) -> Key {
-    debug_assert_eq!(metric.labels.len(), labels.len(), "{}", metric.name);
+    check!(
+        metric.labels.len() == labels.len(),
+        "{} has other labels",
+        metric.name
+    );
     let labels: Vec<Label> = metric
         .labels
         .iter()

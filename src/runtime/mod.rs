@@ -7,6 +7,7 @@
 //!        → mark says "in order"
 //! ```
 
+mod assertions;
 mod closable;
 mod disk_probe;
 pub mod env;
@@ -116,6 +117,7 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
         .doubts
         .iter()
         .for_each(|doubt| tracing::warn!("{doubt}"));
+    assertions::set_up(&config);
     let renames = Renames::of(settings.renamed_commands()).map_err(StartError)?;
     lower_maxclients(&settings);
     let runtime = tokio::runtime::Builder::new_multi_thread()

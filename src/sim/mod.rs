@@ -14,6 +14,7 @@
 //! Deliberately absent: sockets, threads, RESP, and real disks; processes are tested elsewhere.
 
 mod ambush;
+pub mod assertions;
 pub mod check;
 pub mod clients;
 pub mod collections;

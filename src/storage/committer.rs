@@ -44,6 +44,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::waiters::Waiters;
 use super::{Batch, Change, Durability, Staged, Store, StoreError, notes};
+use crate::base::invariant::{self, enforce};
 
 /// Bytes that may be queued before [`Committer::over_limit`] says so. Twice what a sick disk of 30 MB/s does in a second.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
@@ -543,6 +544,18 @@ impl Inner {
     ) {
         if self.failure.get().is_some() {
             return;
+        }
+        let (ticket, batch) = (
+            self.committed.reached(),
+            self.committed_batch.load(Ordering::Acquire),
+        );
+        enforce!(last > ticket, "ticket {last} is committed after {ticket}");
+        enforce!(
+            matches!(next_batch.checked_sub(batch), Some(0 | 1)),
+            "batch {next_batch} follows batch {batch}"
+        );
+        if invariant::has_failed() {
+            return self.fail(StoreError::Failed("an assertion failed".into()));
         }
         keep_last(&mut changes);
         let count = changes.len() as u64;

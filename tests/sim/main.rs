@@ -61,7 +61,7 @@ fn simulate<T>(work: impl Future<Output = T>) -> T {
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.block_on(work)
+    redynamo::sim::assertions::watch(move || runtime.block_on(work))
 }
 
 fn number(name: &str) -> Option<u64> {

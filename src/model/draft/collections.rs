@@ -15,6 +15,7 @@
 //! version in the head row that every creation writes and every removal races with.
 
 use super::*;
+use crate::base::invariant::check;
 use crate::base::kind::{RowRole, Tag};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::{Clock, KeySummary, KindSummary};
@@ -596,7 +597,10 @@ impl Draft<'_> {
         let at = self.locate(key)?;
         let head = &self.rows[at];
         let changed = self.touched_parts(&head.key).cloned();
-        debug_assert!(changed.is_some() || head.cell.summary() == head.before.summary());
+        check!(
+            changed.is_some() || head.cell.summary() == head.before.summary(),
+            "the summary of an untouched key has changed"
+        );
         Ok(HeadFacts {
             head: head.cell.clone(),
             changed,

@@ -1,0 +1,133 @@
+//! Assertions about this node's own state. Bytes from a client, a peer or a damaged disk are never asserted: they cause errors.
+//!
+//! | macro | runs | is for |
+//! |---|---|---|
+//! | `enforce!` | always | what guards stored data and costs next to nothing; it holds for the data of every release |
+//! | `check!` | once [`start_checking`] was called | everything else |
+//!
+//! Checks depend on a switch and not on the build, so that tests run the very build that people run.
+//!
+//! A panic would only end one task, and release its locks over a state that is wrong. So a node [stops](stop_with) instead,
+//! and the simulator [takes](report_in_this_thread) the failures of its thread. Elsewhere, as in a unit test, a failure panics.
+//!
+//! Messages go to the log, so they name no keys and no values.
+
+use std::cell::Cell;
+use std::fmt;
+use std::panic::Location;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static IS_CHECKING: AtomicBool = AtomicBool::new(cfg!(any(test, debug_assertions)));
+static HAS_FAILED: AtomicBool = AtomicBool::new(false);
+static STOP: OnceLock<fn(&Violation) -> !> = OnceLock::new();
+
+thread_local! {
+    static REPORT: Cell<Option<fn(Violation)>> = const { Cell::new(None) };
+}
+
+/// An assertion that failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("assertion failed at {}:{}: {message}", place.file(), place.line())]
+pub struct Violation {
+    /// Where the assertion stands.
+    pub place: &'static Location<'static>,
+    /// What is wrong.
+    pub message: String,
+}
+
+/// Asserts a condition in every build and with any setting. The message says what is wrong.
+macro_rules! enforce {
+    ($holds:expr, $($message:tt)+) => {{
+        let holds: bool = $holds;
+        if !holds {
+            $crate::base::invariant::fail(format_args!($($message)+));
+        }
+    }};
+}
+
+/// Like `enforce!`, but evaluates the condition only while [`is_checking`].
+macro_rules! check {
+    ($($assertion:tt)+) => {
+        if $crate::base::invariant::is_checking() {
+            $crate::base::invariant::enforce!($($assertion)+);
+        }
+    };
+}
+
+pub(crate) use {check, enforce};
+
+/// Whether the assertions that may be costly run.
+#[inline]
+pub fn is_checking() -> bool {
+    IS_CHECKING.load(Ordering::Relaxed)
+}
+
+/// Runs all assertions from now on, in the whole process.
+pub fn start_checking() {
+    IS_CHECKING.store(true, Ordering::Relaxed);
+}
+
+/// Sets how the process ends when an assertion fails. The first call counts.
+pub fn stop_with(stop: fn(&Violation) -> !) {
+    STOP.get_or_init(|| stop);
+}
+
+/// Whether the process is ending because an assertion failed. No thread may commit anything from then on.
+#[inline]
+pub fn has_failed() -> bool {
+    HAS_FAILED.load(Ordering::Acquire)
+}
+
+/// Passes the failures of this thread to `report` and lets their code go on; `None` ends that.
+pub fn report_in_this_thread(report: Option<fn(Violation)>) {
+    REPORT.set(report);
+}
+
+/// What both kinds of assertion do when they fail.
+#[cold]
+#[track_caller]
+pub fn fail(message: fmt::Arguments<'_>) {
+    let violation = Violation {
+        place: Location::caller(),
+        message: message.to_string(),
+    };
+    if let Some(report) = REPORT.get() {
+        return report(violation);
+    }
+    if let Some(stop) = STOP.get() {
+        HAS_FAILED.store(true, Ordering::Release);
+        stop(&violation);
+    }
+    panic!("{violation}");
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "assertion failed at src/base/invariant.rs")]
+    fn a_failure_that_nobody_takes_panics() {
+        check!("abc".parse::<u8>().is_ok(), "no number");
+    }
+
+    #[test]
+    fn a_thread_takes_its_own_failures_of_both_kinds() {
+        thread_local! {
+            static SEEN: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+        }
+        report_in_this_thread(Some(|failed| {
+            SEEN.with_borrow_mut(|seen| seen.push(failed.message));
+        }));
+        for number in [1, 2] {
+            enforce!(number == 1, "enforced {number}");
+            check!(number == 1, "checked {number}");
+        }
+        report_in_this_thread(None);
+        assert_eq!(SEEN.take(), ["enforced 2", "checked 2"]);
+        assert!(!has_failed());
+    }
+}
