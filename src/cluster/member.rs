@@ -23,44 +23,18 @@ const FORMAT: u8 = 4;
 const ALIKE: u8 = 3;
 const UNDECIDED: u8 = 2;
 
-/// What this program can do that an earlier one cannot, as bits: a node uses with a peer what both have.
-pub const FEATURES: u64 =
-    FIRST_RELEASE | NAMED_ENDS | USERS | EXPORTS | TRANSFERS | STREAMS | LEASES;
+/// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
+/// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
+pub const FEATURES: u64 = REQUIRED_FEATURES;
 
-/// The bits of the first release (commit d12b6ca), which every peer has. That release tests for
-/// them, so they stay announced and their numbers reserved.
-///
-/// Only [`TOLD_OF_PASSED`] and [`IDEMPOTENT_WRITES`] are still tested here, by the encoder: a link
-/// to a peer that is not yet a known member writes its frames without any feature.
-pub const FIRST_RELEASE: u64 = 0b111_1111;
+/// The bits of 0.2.0, the oldest version that may be a peer. It checks them one by one, so they stay announced. Here only
+/// the handshake checks them: a member's stored record lacks some until that member has started on a later version.
+const REQUIRED_FEATURES: u64 = (1 << 13) - 1;
 
-/// The peer reads which dots came and went within a command ([`crate::model::Delta::first`]).
-pub const TOLD_OF_PASSED: u64 = 0b10;
-
-/// It remembers writes that are to be done once ([`crate::replication::write::idempotency`]).
-pub const IDEMPOTENT_WRITES: u64 = 0b100_0000;
-
-/// It says in which key range a page of a comparison ended; earlier programs name a row alone.
-pub const NAMED_ENDS: u64 = 0b1000_0000;
-
-/// It says with each ping which members it reaches and what its clock shows, and of a command until
-/// when it may be begun. It shares the bit of [`NAMED_ENDS`].
-pub const OUTLOOKS: u64 = NAMED_ENDS;
-
-/// It keeps the ACL users of its cluster, and holds scripts to their rights.
-pub const USERS: u64 = 1 << 8;
-
-/// It feeds exports ([`crate::replication::export`]).
-pub const EXPORTS: u64 = 1 << 9;
-
-/// It reads patches, fetches what is lent, and tells of its progress ([`crate::replication::transfer`]).
-pub const TRANSFERS: u64 = 1 << 10;
-
-/// It takes changes in batches ([`crate::replication::change_stream`]).
-pub const STREAMS: u64 = 1 << 11;
-
-/// It gives and heeds read leases ([`crate::replication::lease`]).
-pub const LEASES: u64 = 1 << 12;
+/// Whether a node that announces these features may be a peer. One of 0.1.0 has only the lowest seven bits.
+pub fn is_supported(features: u64) -> bool {
+    features & REQUIRED_FEATURES == REQUIRED_FEATURES
+}
 
 /// What was decided about a member. Decisions are made by people, at any node; so they have a version of their own beside
 /// the member's incarnation.

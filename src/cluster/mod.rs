@@ -15,10 +15,7 @@ pub mod view;
 pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, Subject};
-pub use member::{
-    Digest, EXPORTS, FEATURES, FIRST_RELEASE, IDEMPOTENT_WRITES, LEASES, Member, MemberState,
-    Membership, NAMED_ENDS, OUTLOOKS, STREAMS, TOLD_OF_PASSED, TRANSFERS, USERS,
-};
+pub use member::{Digest, FEATURES, Member, MemberState, Membership, is_supported};
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};
 pub use view::ClusterView;

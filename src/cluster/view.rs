@@ -445,7 +445,12 @@ impl ClusterView {
         nodes.into_iter().map(|node| self.zone_of(node)).collect()
     }
 
-    /// Whether a node's program has a feature.
+    /// Whether `node` is a member that has not been removed.
+    pub fn is_member(&self, node: NodeId) -> bool {
+        self.nodes.contains_key(&node)
+    }
+
+    /// Whether a member has announced a bit of [`super::FEATURES`].
     pub fn can(&self, node: NodeId, feature: u64) -> bool {
         self.nodes
             .get(&node)

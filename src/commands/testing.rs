@@ -85,9 +85,6 @@ impl Host for FakeHost {
     fn needs_no_login(&self) -> bool {
         self.users.is_open()
     }
-    fn may_change_users(&self) -> Result<(), String> {
-        Ok(())
-    }
     fn load_users(&self) -> Result<(), String> {
         Err(NO_FILE.into())
     }

@@ -123,12 +123,6 @@ impl Delta {
 
     /// Appends the delta. Nothing may stand behind it: see [`Delta::read`].
     pub fn put(&self, out: &mut impl BufMut) {
-        self.put_as_before(out);
-        put_dots(out, self.first.as_slice());
-    }
-
-    /// Appends the delta without `first`. Its receiver may then fetch a row that it does not lack.
-    pub fn put_as_before(&self, out: &mut impl BufMut) {
         put_region(self.region, out);
         out.put_u8(self.clear.is_some().into());
         if let Some(clear) = &self.clear {
@@ -140,9 +134,10 @@ impl Delta {
             change.put(out);
         }
         put_dots(out, &self.kept);
+        put_dots(out, self.first.as_slice());
     }
 
-    /// Reads what [`Delta::put`] wrote, or a program before it. It ends where its message, or its hint, does.
+    /// Reads what [`Delta::put`] wrote. It ends where its message or hint does, and an old one may lack `first`.
     pub fn read(reader: &mut Reader) -> Decoded<Delta> {
         let region = read_region(reader)?;
         let clear = match reader.u8()? {

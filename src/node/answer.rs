@@ -23,7 +23,7 @@ use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::{FeedStep, IdempotencyId, Leased, Request, Response};
-use crate::replica::{Described, LeafHashes, rows_said};
+use crate::replica::{Described, rows_said};
 use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
@@ -71,8 +71,9 @@ impl Node {
                 self.liveness
                     .detector()
                     .asked(from, self.liveness.now(), health, sees_you);
-                let tells = outlook.is_some();
-                self.gossip.note_outlook(from, outlook, &digest);
+                if let Some(outlook) = outlook {
+                    self.gossip.note_outlook(from, outlook, &digest);
+                }
                 if self
                     .coordinator
                     .view
@@ -85,7 +86,7 @@ impl Node {
                     self.env.spawn(Box::pin(self.gossip.clone().ping(from)));
                 }
                 self.members.refresh(false);
-                now(self.pong(tells, self.give_leases(from, &digest, &leases)))
+                now(self.pong(self.give_leases(from, &digest, &leases)))
             }
             Request::Members(theirs) => {
                 self.members.learn(&theirs);
@@ -165,20 +166,13 @@ impl Node {
                 region,
                 key_ranges,
                 catch_up,
-                names_end,
-            } => self.key_ranges((from, region), key_ranges, Work::of(catch_up), names_end),
+            } => self.key_ranges((from, region), key_ranges, Work::of(catch_up)),
             Request::Held {
                 region,
                 leaves,
                 from,
                 due,
             } => self.held_of(region, leaves, from, due),
-            Request::LeafRows {
-                region,
-                leaves,
-                from: first,
-                catch_up,
-            } => self.leaf_rows((from, region), leaves, first, Work::of(catch_up)),
             Request::Backup {
                 name,
                 number,
@@ -298,7 +292,7 @@ impl Node {
     /// by its own view.
     fn answer_removed(&self, request: &Request) -> Option<Response> {
         match request {
-            Request::Ping { outlook, .. } => Some(self.pong(outlook.is_some(), None)),
+            Request::Ping { .. } => Some(self.pong(None)),
             Request::Members(_) => Some(Response::Members(self.members.membership())),
             Request::Execute { .. }
             | Request::Scan { .. }
@@ -337,13 +331,12 @@ impl Node {
     }
 
     /// The answer to a ping; with this node's outlook if the peer `can` read that.
-    fn pong(&self, can: bool, leased: Option<Leased>) -> Response {
-        let outlook = can.then(|| self.gossip.outlook());
+    fn pong(&self, leased: Option<Leased>) -> Response {
         Response::Pong {
             digest: self.members.digest(),
             health: self.health(),
             now_ms: self.env.now_ms(),
-            outlook,
+            outlook: self.gossip.outlook(),
             leased,
         }
     }
@@ -486,7 +479,6 @@ impl Node {
         (from, region): (NodeId, Region),
         key_ranges: Vec<Described>,
         work: Work,
-        names_end: bool,
     ) -> Answer {
         if !self.replica().knows(region) {
             return now(stranger(region));
@@ -497,14 +489,7 @@ impl Node {
             let read = to_read(rows_said(&key_ranges));
             let permit = this.coordinator.throttle.permit(work).await;
             let page = this.coordinator.throttle.page(work);
-            let compare = move || {
-                let found = replica.compare(region, &key_ranges, page)?;
-                Ok(if names_end {
-                    found
-                } else {
-                    found.by_row(&key_ranges)
-                })
-            };
+            let compare = move || replica.compare(region, &key_ranges, page);
             let found = blocking(&*this.env, compare).await;
             match found {
                 Some(Ok(found)) => {
@@ -567,44 +552,6 @@ impl Node {
             .await
             {
                 Some(Ok(held)) => Response::Held(held),
-                Some(Err(fault)) => refused(fault),
-                None => Response::Refused("stopping".into()),
-            }
-        }
-        .boxed()
-    }
-
-    /// Compares whole leaves. Only the first release asks for that, of a peer that is not in its
-    /// view.
-    fn leaf_rows(
-        self: &Arc<Self>,
-        (peer, region): (NodeId, Region),
-        leaves: Vec<LeafHashes>,
-        from: Bytes,
-        work: Work,
-    ) -> Answer {
-        if !self.replica().knows(region) {
-            return now(stranger(region));
-        }
-        let this = self.clone();
-        async move {
-            let replica = this.replica().clone();
-            let page = this.coordinator.throttle.page(work);
-            let read = move || replica.difference(region, &leaves, &from, page);
-            let permit = this.coordinator.throttle.permit(work).await;
-            let found = blocking(&*this.env, read).await;
-            match found {
-                Some(Ok(found)) => {
-                    let (rows, bytes) = found.weight();
-                    permit.moved(rows, bytes);
-                    // The peer's request has a timeout, so the throttle's wait is bounded.
-                    this.coordinator
-                        .throttle
-                        .take_rows_within(work, rows, bytes, this.options.peer_timeout)
-                        .await;
-                    let transfers = &this.coordinator.transfers;
-                    transfers.to_answer(peer, Some(region), Response::LeafRows(found))
-                }
                 Some(Err(fault)) => refused(fault),
                 None => Response::Refused("stopping".into()),
             }

@@ -155,10 +155,8 @@ impl Gossip {
     }
 
     /// A peer says what it sees, and of which members it knows.
-    pub(super) fn note_outlook(&self, peer: NodeId, outlook: Option<Outlook>, theirs: &Digest) {
-        let Some(Outlook { uptime_ms, misses }) = outlook else {
-            return;
-        };
+    pub(super) fn note_outlook(&self, peer: NodeId, outlook: Outlook, theirs: &Digest) {
+        let Outlook { uptime_ms, misses } = outlook;
         self.core
             .coordinator
             .uptimes

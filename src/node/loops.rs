@@ -192,7 +192,7 @@ impl Chores {
             let request = Request::Progress(coordinator.progress.next_news().await);
             let view = coordinator.view.load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
-            for node in others.filter(|node| coordinator.transfers.can(**node)) {
+            for node in others.filter(|node| coordinator.transfers.lends_to(**node)) {
                 drop(self.core.env.call(*node, &request));
             }
         }

@@ -1,4 +1,9 @@
 //! Requests as bytes.
+//!
+//! Request 9 and response 10, which compared whole leaves, are retired: their numbers are never reused.
+//!
+//! A node of 0.2.0 that has no record of its peer leaves out what needs a feature bit: the outlook of a ping, the last fields
+//! of a delta. These shorter forms are still read.
 
 mod response;
 
@@ -22,24 +27,28 @@ use super::question::{RowQuestion, put_question, put_row_answer, read_row_answer
 use super::scripts::{put_failover_log, put_notice, read_failover_log, read_notice};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition};
-use crate::causality::cell::Cell;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
-use crate::cluster::{Digest, Health, LEASES, Membership, NAMED_ENDS, OUTLOOKS, Outlook};
+use crate::cluster::{Digest, Health, Membership, Outlook};
 use crate::commands::acl::UserRecord;
 use crate::model::KeySet;
 use crate::model::delta::{put_region, read_region};
-use crate::replica::{Difference, LeafHashes, Tally};
+use crate::replica::Tally;
 use crate::resp::Reply;
 use crate::storage::backup::FramePosition;
 
 /// Most bytes of a loan that are handed out at once.
 const MAX_PART_BYTES: usize = 4 << 20;
 
+/// Flags of [`Request::Compare`]. Without the second, 0.2.0 does not say in which key range its answer ended.
+const CATCH_UP: u8 = 1;
+const NAME_THE_END: u8 = 2;
+
 impl Request {
-    /// Appends number and content, for a peer that can do `features`.
-    pub fn put(&self, features: u64, out: &mut BytesMut) {
+    /// Appends number and content, for a peer that has these [features](crate::cluster::FEATURES). All supported versions
+    /// have the same ones today.
+    pub fn put(&self, _features: u64, out: &mut BytesMut) {
         match self {
             Request::Ping {
                 digest,
@@ -52,12 +61,11 @@ impl Request {
                 digest.put(out);
                 health.put(out);
                 out.put_u8((*sees_you).into());
-                outlook
-                    .iter()
-                    .filter(|_| features & OUTLOOKS != 0)
-                    .for_each(|outlook| outlook.put(out));
-                if outlook.is_some() && features & LEASES != 0 && !leases.is_empty() {
-                    put_terms(out, leases);
+                if let Some(outlook) = outlook {
+                    outlook.put(out);
+                    if !leases.is_empty() {
+                        put_terms(out, leases);
+                    }
                 }
             }
             Request::Members(members) => {
@@ -72,20 +80,17 @@ impl Request {
                 out.put_u8(41);
                 out.put_u64(*number);
             }
-            Request::Execute { .. } => {
-                put_execute(self, features, out, |out, arg| put_bytes(out, arg))
-            }
+            Request::Execute { .. } => put_execute(self, out, |out, arg| put_bytes(out, arg)),
             Request::Apply {
                 delta,
                 term,
                 conditional,
                 exact,
             } => {
-                let exact = *exact && features & OUTLOOKS != 0;
                 out.put_u8(APPLY);
                 put_option(out, term.as_ref(), put_term);
-                out.put_u8(u8::from(*conditional) | u8::from(exact) << 1);
-                put_delta(delta, features, out);
+                out.put_u8(u8::from(*conditional) | u8::from(*exact) << 1);
+                put_delta(delta, out);
             }
             Request::Changes(batch) => {
                 out.put_u8(54);
@@ -118,32 +123,15 @@ impl Request {
                 put_region(*region, out);
                 put_bytes(out, branches);
             }
-            Request::LeafRows {
-                region,
-                leaves,
-                from,
-                catch_up,
-            } => {
-                out.put_u8(9);
-                put_region(*region, out);
-                put_all(out, leaves, |out, LeafHashes { leaf, hashes }| {
-                    out.put_u16(*leaf);
-                    put_all(out, hashes, |out, hash| out.put_u128(*hash));
-                });
-                put_bytes(out, from);
-                out.put_u8((*catch_up).into());
-            }
             Request::Compare {
                 region,
                 key_ranges,
                 catch_up,
-                names_end,
             } => {
                 out.put_u8(40);
                 put_region(*region, out);
                 put_described(out, key_ranges);
-                let names_end = *names_end && features & NAMED_ENDS != 0;
-                out.put_u8(u8::from(*catch_up) | u8::from(names_end) << 1);
+                out.put_u8(if *catch_up { CATCH_UP } else { 0 } | NAME_THE_END);
             }
             Request::Held {
                 region,
@@ -189,7 +177,6 @@ impl Request {
                 put_all(out, regions, |out, region| put_region(*region, out));
             }
             Request::Clear { regions, until_ms } => {
-                let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
                 out.put_u8(if until_ms.is_some() { 44 } else { 13 });
                 until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
                 put_all(out, regions, |out, region| put_region(*region, out));
@@ -212,7 +199,7 @@ impl Request {
                 out.put_u8(15);
                 out.put_u64(owner.0);
                 out.put_u8((*conditional).into());
-                put_delta(delta, features, out);
+                put_delta(delta, out);
             }
             Request::Claim(terms) => {
                 out.put_u8(16);
@@ -341,17 +328,6 @@ impl Request {
                 region: read_region(reader)?,
                 branches: reader.bytes()?.to_vec(),
             },
-            9 => Request::LeafRows {
-                region: read_region(reader)?,
-                leaves: read_all(reader, |reader| {
-                    Ok(LeafHashes {
-                        leaf: reader.u16()?,
-                        hashes: read_all(reader, Reader::u128)?,
-                    })
-                })?,
-                from: reader.bytes()?,
-                catch_up: reader.u8()? != 0,
-            },
             45 => Request::Held {
                 region: read_region(reader)?,
                 leaves: read_all(reader, Reader::u16)?.into_iter().collect(),
@@ -424,17 +400,11 @@ impl Request {
             37 => Request::Enough(reader.u64()?),
             41 => Request::IdempotencyId(reader.u64()?),
             42 => Request::FailoverLog(read_failover_log(reader)?),
-            40 => {
-                let region = read_region(reader)?;
-                let key_ranges = read_described(reader)?;
-                let how = reader.u8()?;
-                Request::Compare {
-                    region,
-                    key_ranges,
-                    catch_up: how & 1 != 0,
-                    names_end: how & 2 != 0,
-                }
-            }
+            40 => Request::Compare {
+                region: read_region(reader)?,
+                key_ranges: read_described(reader)?,
+                catch_up: reader.u8()? & CATCH_UP != 0,
+            },
             _ => return Err(DecodeError::Unknown("request")),
         };
         if reader.remaining() == 0 {
@@ -448,7 +418,6 @@ impl Request {
 /// Appends a [`Request::Execute`], each argument as `put_argument` does.
 pub(super) fn put_execute(
     request: &Request,
-    features: u64,
     out: &mut BytesMut,
     put_argument: impl FnMut(&mut BytesMut, &Bytes),
 ) {
@@ -463,14 +432,13 @@ pub(super) fn put_execute(
     else {
         return;
     };
-    let until_ms = until_ms.filter(|_| features & OUTLOOKS != 0);
     out.put_u8(if until_ms.is_some() { 43 } else { 3 });
     until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
     out.put_u8(*hops);
     out.put_u8(db.0);
     put_quorum(*quorum, out);
     put_all(out, args, put_argument);
-    put_idempotency_id(*idempotency_id, features, out);
+    put_idempotency_id(*idempotency_id, out);
 }
 
 fn put_place(out: &mut BytesMut, place: &FramePosition) {
@@ -517,7 +485,7 @@ mod tests {
                     idempotency_id: None,
                     until_ms: None,
                 }
-                .put(0, &mut wire);
+                .put(crate::cluster::FEATURES, &mut wire);
                 let Ok(Request::Execute {
                     hops: 2,
                     quorum: read,

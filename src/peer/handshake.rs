@@ -18,8 +18,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::ClusterId;
-use crate::cluster::{Member, Membership};
+use crate::base::id::{ClusterId, NodeId};
+use crate::cluster::{Member, Membership, is_supported};
 use crate::commands::acl::UserRecord;
 
 /// Raised when nodes can no longer talk to those of the version before the last: to their neighbours they can, both ways, as
@@ -51,7 +51,7 @@ pub enum HandshakeStep {
     },
     /// The dialler's proof.
     Proof(Proof),
-    /// One of the users, for a node that joins and can keep them. All come before the welcome.
+    /// One of the users, for a node that joins. All come before the welcome.
     User(UserRecord),
     /// The link is trusted.
     Welcome {
@@ -232,6 +232,7 @@ impl Hello {
             Some(theirs) if theirs != cluster => {
                 Some(format!("cluster id {theirs} is not {cluster}{ELSEWHERE}"))
             }
+            _ if !is_supported(self.member.features) => Some(too_old(&self.member)),
             _ => None,
         }
     }
@@ -244,6 +245,35 @@ impl Hello {
     }
 }
 
+/// Why the dialler `me` rejects a welcome with these members, if it does: the acceptor is too old.
+///
+/// A welcome does not name its sender. That is the `expected` member, or else any of the others, and the records of members
+/// that are down may be outdated. So without an expected member, it is rejected only if all others are too old.
+pub fn objection_to_welcome(
+    membership: &Membership,
+    me: NodeId,
+    expected: Option<NodeId>,
+) -> Option<String> {
+    let senders: Vec<&Member> = match expected.and_then(|id| membership.members.get(&id)) {
+        Some(member) => vec![member],
+        None => membership.present().filter(|it| it.id != me).collect(),
+    };
+    let are_too_old = senders.iter().all(|it| !is_supported(it.features));
+    senders
+        .first()
+        .filter(|_| are_too_old)
+        .map(|it| too_old(it))
+}
+
+/// Both sides log this, so it names the versions.
+fn too_old(member: &Member) -> String {
+    format!(
+        "node {} runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, or stop all nodes \
+         and start them on the new version",
+        member.name
+    )
+}
+
 fn array<const N: usize>(reader: &mut Reader) -> Decoded<[u8; N]> {
     let mut out = [0; N];
     out.copy_from_slice(&reader.take(N)?);
@@ -253,7 +283,6 @@ fn array<const N: usize>(reader: &mut Reader) -> Decoded<[u8; N]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::NodeId;
     use crate::cluster::{FEATURES, MemberState};
 
     fn hello() -> Hello {
@@ -345,6 +374,24 @@ mod tests {
         assert_eq!(hello().objection("c", ClusterId(9)), None);
         assert!(hello().objection("d", ClusterId(9)).is_some());
         assert!(hello().objection("c", ClusterId(8)).is_some());
+    }
+
+    #[test]
+    fn a_welcome_is_rejected_only_if_its_sender_must_be_too_old() {
+        let [me, old, new] = [7, 8, 9].map(NodeId);
+        let member = |id, features| Member {
+            id,
+            features,
+            ..hello().member
+        };
+        let mut members = membership();
+        let rejects = |members: &Membership| {
+            [None, Some(old), Some(new)].map(|it| objection_to_welcome(members, me, it).is_some())
+        };
+        members.members.insert(old, member(old, 0b111_1111));
+        assert_eq!(rejects(&members), [true, true, true]);
+        members.members.insert(new, member(new, FEATURES));
+        assert_eq!(rejects(&members), [false, true, false]);
     }
 
     #[test]

@@ -4,7 +4,6 @@
 use bytes::{BufMut, BytesMut};
 
 use crate::base::codec::{Decoded, Reader};
-use crate::cluster::IDEMPOTENT_WRITES;
 
 /// A write that is to be done once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,14 +15,8 @@ pub struct IdempotencyId {
 }
 
 /// Comes last in its message.
-pub(super) fn put_idempotency_id(
-    idempotency_id: Option<IdempotencyId>,
-    features: u64,
-    out: &mut BytesMut,
-) {
-    if let Some(IdempotencyId { number, again }) =
-        idempotency_id.filter(|_| features & IDEMPOTENT_WRITES != 0)
-    {
+pub(super) fn put_idempotency_id(idempotency_id: Option<IdempotencyId>, out: &mut BytesMut) {
+    if let Some(IdempotencyId { number, again }) = idempotency_id {
         out.put_u64(number);
         out.put_u8(again.into());
     }
@@ -51,15 +44,14 @@ mod tests {
     use crate::model::delta::Answered;
     use crate::peer::Request;
 
-    fn sent(request: &Request, features: u64) -> Request {
+    fn sent(request: &Request) -> Request {
         let mut wire = BytesMut::new();
-        request.put(features, &mut wire);
+        request.put(FEATURES, &mut wire);
         Request::read(wire.freeze()).unwrap()
     }
 
     #[test]
-    fn an_idempotent_write_and_its_reply_reach_programs_that_know_of_them_and_do_not_disturb_others()
-     {
+    fn an_idempotent_write_and_its_reply_arrive_as_they_were_sent() {
         let idempotency_id = Some(IdempotencyId {
             number: 7,
             again: true,
@@ -90,16 +82,9 @@ mod tests {
             conditional: false,
             exact: false,
         };
-        for (features, idempotency_id, answered) in [
-            (FEATURES, idempotency_id, answered),
-            (FEATURES & !IDEMPOTENT_WRITES, None, None),
-        ] {
-            assert!(
-                matches!(sent(&execute, features), Request::Execute { idempotency_id: read, .. } if read == idempotency_id)
-            );
-            assert!(
-                matches!(sent(&apply, features), Request::Apply { delta, .. } if delta.answered == answered)
-            );
-        }
+        assert!(
+            matches!(sent(&execute), Request::Execute { idempotency_id: read, .. } if read == idempotency_id)
+        );
+        assert!(matches!(sent(&apply), Request::Apply { delta, .. } if delta.answered == answered));
     }
 }

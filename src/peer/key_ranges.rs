@@ -73,7 +73,6 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
     }
 }
 
-/// Without the key range that the page ended in: see [`super::Response`].
 pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
     put_all(out, &found.rows, |out, (row, cell)| {
         put_bytes(out, row);
@@ -86,24 +85,29 @@ pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
         put_bytes(out, &reached.row)
     });
     out.put_u64(found.incarnation);
+    if let Some(reached) = &found.reached {
+        out.put_u32(reached.key_range);
+    }
 }
 
 pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
     let place = |reader: &mut Reader| {
         u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
     };
+    let rows = read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?;
+    let lacking = read_all(reader, place)?;
+    let differing = read_all(reader, place)?;
+    let empty = read_all(reader, place)?;
+    let end = read_option(reader, Reader::bytes)?;
+    let incarnation = reader.u64()?;
+    let reached = end.map(|row| reader.u32().map(|key_range| PageEnd { key_range, row }));
     Ok(RangeFindings {
-        rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
-        lacking: read_all(reader, place)?,
-        differing: read_all(reader, place)?,
-        empty: read_all(reader, place)?,
-        reached: read_option(reader, |reader| {
-            Ok(PageEnd {
-                key_range: None,
-                row: reader.bytes()?,
-            })
-        })?,
-        incarnation: reader.u64()?,
+        rows,
+        lacking,
+        differing,
+        empty,
+        reached: reached.transpose()?,
+        incarnation,
     })
 }
 

@@ -22,9 +22,7 @@ use crate::commands::core::session::Quorum;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
 use crate::model::{Delta, KeySet};
-use crate::replica::{
-    Described, Difference, HeldVersions, LeafHashes, RangeFindings, Snapshot, Tally,
-};
+use crate::replica::{Described, HeldVersions, RangeFindings, Snapshot, Tally};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
 
@@ -39,7 +37,7 @@ pub enum Request {
         health: Health,
         /// The sender takes the receiver for live.
         sees_you: bool,
-        /// What it sees; nothing from a program that does not say, and is not told.
+        /// What it sees. A node of 0.2.0 that has no record of the receiver leaves it out.
         outlook: Option<Outlook>,
         /// Give me read leases under these terms.
         leases: Vec<(Partition, Term)>,
@@ -135,20 +133,6 @@ pub enum Request {
         region: Region,
         /// What I have.
         key_ranges: Vec<Described>,
-        /// Commands wait for it.
-        catch_up: bool,
-        /// The answer may say in which key range it ended.
-        names_end: bool,
-    },
-    /// Which rows of these whole leaves do you have that I lack, or have otherwise? Only the first
-    /// release sends this, to a peer that is not in its view.
-    LeafRows {
-        /// Where.
-        region: Region,
-        /// What I have of each.
-        leaves: Vec<LeafHashes>,
-        /// Encoded row key to begin at in the first; empty for its first.
-        from: Bytes,
         /// Commands wait for it.
         catch_up: bool,
     },
@@ -270,8 +254,8 @@ pub enum Response {
         health: Health,
         /// Its wall time, in milliseconds.
         now_ms: u64,
-        /// What it sees, if the asking peer can be told.
-        outlook: Option<Outlook>,
+        /// What it sees.
+        outlook: Outlook,
         /// The read leases that it gives, if it was asked for any.
         leased: Option<Leased>,
     },
@@ -341,8 +325,6 @@ pub enum Response {
     Held(HeldVersions),
     /// A frame of a backup, and where the next one begins; none behind the last, and of a file that is not there.
     Backup(Option<(Bytes, FramePosition)>),
-    /// Rows, and where to go on.
-    LeafRows(Difference),
     /// A number.
     Number(u64),
     /// Keys with their tokens, and the token to go on from.

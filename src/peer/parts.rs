@@ -6,7 +6,6 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
-use crate::cluster::{IDEMPOTENT_WRITES, TOLD_OF_PASSED};
 use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::model::Delta;
 use crate::model::delta::Answered;
@@ -26,18 +25,12 @@ pub(super) fn read_all<T>(
 }
 
 /// Comes last in its message.
-pub(super) fn put_delta(delta: &Delta, features: u64, out: &mut BytesMut) {
-    if features & TOLD_OF_PASSED == 0 {
-        return delta.put_as_before(out);
-    }
+pub(super) fn put_delta(delta: &Delta, out: &mut BytesMut) {
     delta.put(out);
     if let Some(Answered {
         idempotency_id,
         reply,
-    }) = delta
-        .answered
-        .as_deref()
-        .filter(|_| features & IDEMPOTENT_WRITES != 0)
+    }) = delta.answered.as_deref()
     {
         out.put_u64(*idempotency_id);
         put_bytes(out, reply);
@@ -124,7 +117,7 @@ const STRICT_KNOWN: u8 = 1;
 const STRICT: u8 = 2;
 const REPORT: u8 = 4;
 const TRACE: u8 = 8;
-/// The number of zones begins at this bit. Programs before this one do not look there.
+/// The number of zones begins at this bit.
 const ZONES: u32 = 4;
 
 pub(super) fn put_quorum(quorum: Quorum, out: &mut BytesMut) {

@@ -37,7 +37,6 @@ impl Request {
             | Request::Leaves { region, .. }
             | Request::Compare { region, .. }
             | Request::Held { region, .. }
-            | Request::LeafRows { region, .. }
             | Request::Scan { region, .. }
             | Request::Has { region, .. }
             | Request::Pull(region)
@@ -75,7 +74,7 @@ impl Request {
     ) -> Vec<Bytes> {
         let (mut pieces, mut out) = (Vec::new(), BytesMut::new());
         match self {
-            Request::Execute { .. } => put_execute(self, features, &mut out, |out, arg| {
+            Request::Execute { .. } => put_execute(self, &mut out, |out, arg| {
                 put_varint(out, arg.len() as u64);
                 if arg.len() > shared {
                     pieces.extend([encoded(out.split().freeze()), arg.clone()]);

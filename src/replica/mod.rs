@@ -85,7 +85,6 @@ pub use self::reservation::{Demand, Length};
 pub use self::shown::Hiding;
 use self::stamps::Stamps;
 pub use self::sync::compare::LeafRows;
-pub use self::sync::differ::{Difference, LeafHashes, ROW_COST, weigh};
 use self::sync::proof::MissedRows;
 pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::pulling::Pulling;
@@ -93,6 +92,7 @@ pub use self::sync::range_digests::{
     Comparison, Described, KeyRange, Next, PageEnd, RangeContents, RangeFindings, rows_said,
 };
 pub use self::sync::region_snapshot::Snapshot;
+pub use self::sync::weight::{ROW_COST, weigh};
 pub use self::tap::{Tap, TapError, Taps};
 pub use self::terms::TermTable;
 

@@ -508,21 +508,17 @@ impl World {
         let snapshot = theirs.snapshot(REGION).unwrap().0;
         let incarnation = mine.incarnation(REGION);
         let leaves = (0..LEAVES as u16).filter(|leaf| differs(mine, theirs, *leaf));
-        if self.rng.chance(0.2) {
-            leaves.for_each(|leaf| merge_leaf(mine, theirs, leaf, &snapshot));
-        } else {
-            let mut comparison =
-                Comparison::of(leaves.map(|leaf| mine.key_range_of_leaf(REGION, leaf)));
-            loop {
-                let rows = match comparison.next(mine, REGION, &snapshot).unwrap() {
-                    Next::Ask(key_ranges) => comparison
-                        .hear(theirs.compare(REGION, &key_ranges, 100).unwrap())
-                        .unwrap(),
-                    Next::Merge(rows) => rows,
-                    Next::Done => break,
-                };
-                mine.merge_rows(REGION, &rows, snapshot.known()).unwrap();
-            }
+        let mut comparison =
+            Comparison::of(leaves.map(|leaf| mine.key_range_of_leaf(REGION, leaf)));
+        loop {
+            let rows = match comparison.next(mine, REGION, &snapshot).unwrap() {
+                Next::Ask(key_ranges) => comparison
+                    .hear(theirs.compare(REGION, &key_ranges, 100).unwrap())
+                    .unwrap(),
+                Next::Merge(rows) => rows,
+                Next::Done => break,
+            };
+            mine.merge_rows(REGION, &rows, snapshot.known()).unwrap();
         }
         mine.join(REGION, &snapshot, incarnation, theirs.incarnation(REGION))
             .unwrap();
@@ -661,22 +657,6 @@ fn is_content(version: &Version) -> bool {
         version.payload,
         Payload::Value(_) | Payload::Share(_) | Payload::Expiry(_)
     )
-}
-
-/// As programs do it that compare whole leaves.
-fn merge_leaf(mine: &Replica, theirs: &Replica, leaf: u16, snapshot: &Snapshot) {
-    let hashed = mine.hashed(REGION, leaf).unwrap();
-    let hashes = hashed.iter().map(|(hash, _)| *hash).collect();
-    let asked = [crate::replica::LeafHashes { leaf, hashes }];
-    let found = theirs.difference(REGION, &asked, &[], usize::MAX).unwrap();
-    let lacking = hashed
-        .into_iter()
-        .filter(|(hash, _)| found.lacking.contains(hash))
-        .map(|(_, row)| (row, Cell::default()));
-    let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
-    rows.extend(found.rows);
-    let rows: Vec<_> = rows.into_iter().collect();
-    mine.merge_rows(REGION, &rows, snapshot.known()).unwrap();
 }
 
 fn differs(mine: &Replica, theirs: &Replica, leaf: u16) -> bool {

@@ -153,7 +153,8 @@ fn a_hint_of_an_earlier_program_is_read() {
     let ((_, writer), (store, stand_in)) = (new(1), new(2));
     drop(stand_in);
     let (delta, mut kept) = (set(&writer, "k", "v"), 5u64.to_be_bytes().to_vec());
-    delta.put_as_before(&mut kept);
+    delta.put(&mut kept);
+    assert_eq!(kept.pop(), Some(0), "the empty list of `first`");
     let key = [OWNER.0.to_be_bytes(), 1u64.to_be_bytes()].concat();
     store
         .write(

@@ -8,7 +8,7 @@
 //! leaves when all tasks that were ready have had their turn, when it is full, or before any other call to its peer, so the
 //! order of [`Env::call`] holds for both.
 //!
-//! The stream is for small deltas to owners that are ready. Hints, repairs, large deltas and peers of the first release
+//! The stream is for small deltas to owners that are ready. Hints, repairs and large deltas
 //! are served by calls of their own, and so is a change that its receiver has delayed.
 
 use std::collections::BTreeMap;

@@ -50,7 +50,9 @@ impl LongReplies {
         // A node that was removed may forward commands, but is refused when it asks for parts.
         let has_long = reply.has_long() && self.core.view.load().nodes.contains_key(&asker);
         match reply {
-            Reply::Long(long) if long.shape() == ReplyShape::Bulk && !self.transfers.can(asker) => {
+            Reply::Long(long)
+                if long.shape() == ReplyShape::Bulk && !self.transfers.lends_to(asker) =>
+            {
                 self.core.env.step_aside();
                 let reply = long.whole();
                 Response::Reply { reply, wrote }

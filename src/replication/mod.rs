@@ -271,8 +271,8 @@ impl Coordinator {
     }
 
     /// The deadline, on the clock of `node`, for starting a request that this node awaits for
-    /// `timeout` and at most until `until_ms`. `None` if that clock is unknown: the peer runs an
-    /// older version, or has not answered yet.
+    /// `timeout` and at most until `until_ms`. `None` if that clock is unknown: the peer has not
+    /// answered yet.
     pub(super) fn until(
         &self,
         node: NodeId,

@@ -555,7 +555,7 @@ impl Coordinator {
         rows: &'a [Bytes],
         named: &mut Dots,
     ) -> BoxFuture<'a, Heard> {
-        let takes_batches = fan_out::takes_a_stream(&self.view.load(), peer);
+        let takes_batches = self.sends_batches_to(&self.view.load(), peer);
         let calls: Vec<_> = rows
             .iter()
             .map(|row| {

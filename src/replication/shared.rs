@@ -1,6 +1,7 @@
 //! What all parts of the coordinator share: environment, replica, view, quorums and timeouts.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -13,8 +14,8 @@ use super::Finished;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use super::under_way::Progress;
-use crate::base::id::{Db, Region};
-use crate::cluster::{ClusterView, TRANSFERS};
+use crate::base::id::{Db, NodeId, Region};
+use crate::cluster::{ClusterView, Health};
 use crate::env::Env;
 use crate::replica::Replica;
 use crate::storage::Ticket;
@@ -44,6 +45,8 @@ pub struct CoordinatorCore {
     pub throttle: Throttle,
     /// Where large work is under way.
     pub progress: Arc<Progress>,
+    /// Whether changes and questions travel in batches.
+    batches: AtomicBool,
 }
 
 impl CoordinatorCore {
@@ -62,9 +65,9 @@ impl CoordinatorCore {
             aside.step_aside();
             Box::new(under_way)
         }));
-        replica.pages().allow_patches(all_read_patches(&view));
         Arc::new(CoordinatorCore {
             progress,
+            batches: AtomicBool::new(true),
             env,
             replica,
             view: ArcSwap::from_pointee(view),
@@ -78,9 +81,21 @@ impl CoordinatorCore {
 
     /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
-        self.replica.pages().allow_patches(all_read_patches(&view));
         self.view.store(Arc::new(view));
         *self.swapped.lock() = Instant::now();
+    }
+
+    /// Sends each change and question by a call of its own, for simulations that tamper with single messages.
+    pub fn disable_batches(&self) {
+        self.batches.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether `node` is sent batches. One that catches up has gaps, and would delay one change after the other.
+    pub(super) fn sends_batches_to(&self, view: &ClusterView, node: NodeId) -> bool {
+        let standing = view.nodes.get(&node);
+        standing.is_some_and(|it| it.health == Health::WELL)
+            && view.is_member(view.me)
+            && self.batches.load(Ordering::Relaxed)
     }
 
     /// Whether the view was swapped a moment ago. The next one often comes at once: a node that was
@@ -123,8 +138,4 @@ impl CoordinatorCore {
             Err(error) => Finished::unknown(error),
         }
     }
-}
-
-fn all_read_patches(view: &ClusterView) -> bool {
-    view.nodes.keys().all(|node| view.can(*node, TRANSFERS))
 }

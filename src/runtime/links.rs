@@ -279,7 +279,7 @@ impl Link {
                 .map(|standing| standing.member.clone());
             let Some(peer) = peer else { return };
             let addr = peer.peer_addr();
-            let greeting = introduction.hello(&node).seeking(Some(peer.name));
+            let greeting = introduction.hello(&node).seeking(&peer);
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
             match timeout(CONNECT_TIMEOUT, dial(&addr, &greeting)).await {

@@ -12,12 +12,15 @@ use tokio::time::{sleep, timeout};
 use super::founding::{Claims, ClusterClaim};
 use super::links::invalid;
 use super::protection::{LinkPolicy, Protection};
-use crate::cluster::{Member, Membership, USERS};
+use crate::base::id::NodeId;
+use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
 use crate::node::{CurrentNode, Node, Reception};
 use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::handshake::{ELSEWHERE, HandshakeStep, Hello, NONCE_BYTES, Prover, VERSION};
+use crate::peer::handshake::{
+    ELSEWHERE, HandshakeStep, Hello, NONCE_BYTES, Prover, VERSION, objection_to_welcome,
+};
 use crate::tls::Stream;
 
 /// How long one attempt to join may take.
@@ -26,7 +29,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// How often a member that sees nobody asks where everyone is.
 const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
-/// How long TLS is tried where it is optional: a node of a version without it takes a handshake for the start of a long frame.
+/// How long TLS is tried where it is optional. A node of 0.1.0 never answers it, and can be refused only in plain text.
 const TLS_TIMEOUT: Duration = Duration::from_secs(1);
 const OTHER_SECRET: &str = "the two sides do not have the same 'cluster-secret', or one has none";
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
@@ -62,7 +65,7 @@ impl Introduction {
             introduction: self.clone(),
             cluster: Some(membership.cluster),
             member,
-            seeks: String::new(),
+            seeks: None,
         }
     }
 }
@@ -72,14 +75,15 @@ pub struct Greeting {
     introduction: Introduction,
     cluster: Option<crate::base::id::ClusterId>,
     member: Option<Member>,
-    seeks: String,
+    /// The id and name of the member that is expected at the address.
+    seeks: Option<(NodeId, String)>,
 }
 
 impl Greeting {
-    /// This greeting, for an address where the member of this name is expected.
-    pub fn seeking(self, name: Option<String>) -> Greeting {
+    /// This greeting, for an address where `peer` is expected.
+    pub fn seeking(self, peer: &Member) -> Greeting {
         Greeting {
-            seeks: name.unwrap_or_default(),
+            seeks: Some((peer.id, peer.name.clone())),
             ..self
         }
     }
@@ -186,12 +190,13 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
         policy,
         ..
     } = &greeting.introduction;
+    let (me, (expected, seeks)) = (member.id, greeting.seeks.clone().unzip());
     let hello = Hello {
         version: VERSION,
         cluster_name: cluster_name.clone(),
         cluster: greeting.cluster,
         member,
-        seeks: greeting.seeks.clone(),
+        seeks: seeks.unwrap_or_default(),
         nonce: nonce(),
     };
     let mut input = BytesMut::new();
@@ -221,6 +226,9 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
         match receive(&mut stream, &mut input).await? {
             HandshakeStep::User(record) => users.push(record),
             HandshakeStep::Welcome { membership, former } => {
+                if let Some(why) = objection_to_welcome(&membership, me, expected) {
+                    return Err(refusal(&why));
+                }
                 return Ok(Welcome {
                     stream,
                     protection,
@@ -297,7 +305,7 @@ pub async fn accept(
     let access = node
         .coordinator
         .access()
-        .filter(|_| hello.cluster.is_none() && member.features & USERS != 0);
+        .filter(|_| hello.cluster.is_none());
     for record in access
         .map(|access| access.all_users().records())
         .unwrap_or_default()
@@ -338,7 +346,7 @@ pub async fn join(
                 introduction,
                 cluster: None,
                 member,
-                seeks: String::new(),
+                seeks: None,
             };
             let why = match timeout(JOIN_TIMEOUT, dial(seed, &greeting)).await {
                 Ok(Ok(welcome)) => return Some(welcome),
@@ -396,7 +404,7 @@ pub async fn find_strangers(
             introduction,
             cluster: Some(membership.cluster),
             member,
-            seeks: String::new(),
+            seeks: None,
         };
         if let Ok(Err(error)) = timeout(LOOK_TIMEOUT, dial(seed, &greeting)).await
             && error.kind() == STRANGER

@@ -74,10 +74,6 @@ impl Host for Server {
         self.users.is_open()
     }
 
-    fn may_change_users(&self) -> Result<(), String> {
-        self.all_know_users()
-    }
-
     fn load_users(&self) -> Result<(), String> {
         self.load_acl_file()
     }

@@ -140,15 +140,9 @@ impl Calling {
         self.args.first().map_or(&[], |name| name)
     }
 
-    /// The error if the script's flags forbid this call, or if some node could not enforce the
-    /// user's rights.
+    /// The error if the script's flags forbid this call.
     fn refusal(&self, session: &Session) -> Option<Reply> {
-        forbidden(self.found.permissions, self.called.read_only, session.mode).or_else(|| {
-            session
-                .restricted()
-                .and_then(|_| self.server.all_know_users().err())
-                .map(Reply::error)
-        })
+        forbidden(self.found.permissions, self.called.read_only, session.mode)
     }
 
     async fn run(self, session: Session) -> Finished {

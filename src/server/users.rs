@@ -22,7 +22,6 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::Server;
 use crate::base::codec::{Decoded, Reader, put_bytes};
 use crate::base::id::NodeId;
-use crate::cluster::USERS;
 use crate::commands::acl::{Declared, NO_FILE, PasswordHash, User, UserRecord};
 use crate::commands::core::session::DEFAULT_USER;
 use crate::config::{self, Config};
@@ -133,7 +132,7 @@ impl Server {
             digest: None,
         };
         join_all(
-            self.peers_with_users()
+            self.live_peers()
                 .into_iter()
                 .map(|peer| self.ask_about_users(peer, &request)),
         )
@@ -147,12 +146,12 @@ impl Server {
             .unwrap_or(Ok(()))
     }
 
-    fn peers_with_users(&self) -> Vec<NodeId> {
+    fn live_peers(&self) -> Vec<NodeId> {
         let view = self.node().coordinator.view.load_full();
         view.nodes
             .keys()
             .copied()
-            .filter(|id| *id != view.me && view.is_live(*id) && view.can(*id, USERS))
+            .filter(|id| *id != view.me && view.is_live(*id))
             .collect()
     }
 
@@ -194,29 +193,17 @@ impl Server {
         loop {
             sleep(COMPARE_EVERY).await;
             if self.users.digest() != 0 {
-                for peer in self.peers_with_users() {
+                for peer in self.live_peers() {
                     tokio::spawn(self.clone().compare_users(peer));
                 }
             }
         }
     }
 
-    /// Fails if some node runs a version that would not enforce ACL users.
-    pub(super) fn all_know_users(&self) -> Result<(), String> {
-        let view = self.node().coordinator.view.load_full();
-        match view.nodes.iter().find(|(id, _)| !view.can(**id, USERS)) {
-            Some((_, old)) => Err(format!(
-                "ERR node {} has no ACL users: upgrade it first",
-                old.member.name
-            )),
-            None => Ok(()),
-        }
-    }
-
     /// Before the node serves: hears the others, then applies what was edited in its files.
     pub async fn take_up_users(self: &Arc<Self>, store: &dyn Store) -> Result<(), StoreError> {
         join_all(
-            self.peers_with_users()
+            self.live_peers()
                 .into_iter()
                 .map(|peer| self.clone().compare_users(peer)),
         )
@@ -305,7 +292,6 @@ impl Server {
             config.acl_all_channels,
         )
         .map_err(|why| format!("ERR {why}"))?;
-        self.all_know_users()?;
         declared
             .iter()
             .for_each(|(name, user)| self.users.put(name, user));

@@ -20,10 +20,8 @@ pub struct SimConfig {
     pub nodes: usize,
     /// N as it is set, 1 to 5; no more than `nodes` count.
     pub replicas: u8,
-    /// How many of them, the first ones, are of the program before this one until they start again.
-    pub earlier: usize,
-    /// Features that no node has.
-    pub lacks: u64,
+    /// Nodes send no batches and hold no read leases.
+    pub unbatched: bool,
     /// By how many millionths a third of the nodes' uptime clocks are too fast, and a third too slow.
     pub drift: i64,
     /// What the second database has for itself.
@@ -166,8 +164,7 @@ impl SimConfig {
         let config = SimConfig {
             nodes,
             replicas,
-            earlier: 0,
-            lacks: 0,
+            unbatched: false,
             drift: 0,
             second: None,
             zones: if rng.chance(0.7) {
@@ -200,7 +197,6 @@ impl SimConfig {
             ..config
         }
         .with_second(rng)
-        .with_earlier(rng)
         .with_old(rng)
         .with_large_values(rng)
         .with_drift(rng)
@@ -251,15 +247,6 @@ impl SimConfig {
     ) -> bool {
         (read + write > *replicas) == self.quorums_meet()
             && (2 * write > *replicas) == self.writes_meet()
-    }
-
-    /// Some clusters with one N for all databases are being upgraded from the first release.
-    fn with_earlier(mut self, rng: &Rng) -> SimConfig {
-        let mut rng = Rng::new(rng.clone().next_u64() ^ 0x01de);
-        if self.second.is_none() && rng.chance(0.2) {
-            self.earlier = 1 + rng.below(self.nodes as u64) as usize;
-        }
-        self
     }
 
     /// Some clusters are old: much is there, and what is compared does not fit into one message. In some of these cuts last for up to
@@ -329,8 +316,7 @@ impl SimConfig {
         let majority = (self.owners() / 2 + 1) as u8;
         (self.options.read_quorum, self.options.write_quorum) = (majority, majority);
         self.options.strict = StrictDatabases::These(vec![1]);
-        (self.strict_clients, self.earlier, self.operators) =
-            (self.clients, 0, Operators::default());
+        (self.strict_clients, self.operators) = (self.clients, Operators::default());
         let Faults {
             cuts,
             pauses,

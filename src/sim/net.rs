@@ -296,9 +296,6 @@ impl Net {
             return ready(Err(CallError::NotSent)).boxed();
         };
         let sender = state.hosts.get(&from.0).and_then(|host| host.up.as_ref());
-        let features = sender.map_or(FEATURES, |(node, _)| {
-            own_features(node) & features(node, to)
-        });
         if let Some((node, _)) = sender {
             show_delta(&self.oracle, self.now_ms(), node, request);
         }
@@ -312,7 +309,7 @@ impl Net {
             answer,
         });
         let mut wire = BytesMut::with_capacity(USUAL_FRAME_BYTES);
-        put_frame(&mut wire, call, |out| request.put(features, out));
+        put_frame(&mut wire, call, |out| request.put(FEATURES, out));
         if self.repeats(&mut state, request) {
             state.send(
                 Event::Request {
@@ -377,7 +374,6 @@ impl Net {
         mut wire: BytesMut,
     ) {
         self.trace("request", from, to, &wire);
-        let sent = wire.len();
         let Some((node, env)) = self.alive(to) else {
             return self.finish(call, Err(CallError::NoAnswer));
         };
@@ -391,12 +387,6 @@ impl Net {
                 .lock()
                 .violate("a request did not survive its encoding".into());
         };
-        if !is_understood(&node, &request, sent) {
-            return self
-                .oracle
-                .lock()
-                .violate(format!("{} was sent what its program cannot read", to.0));
-        }
         if !self.link(from, to, &node) {
             return self.finish(call, Err(CallError::NotSent));
         }
@@ -559,35 +549,6 @@ impl Net {
         let event = [what.as_bytes(), ends.as_flattened(), wire].concat();
         self.oracle.lock().trace(self.now_ms(), &event);
     }
-}
-
-/// What a member's program can do, as `node` knows it.
-fn features(node: &Node, of: NodeId) -> u64 {
-    node.coordinator
-        .view
-        .load()
-        .nodes
-        .get(&of)
-        .map_or(0, |standing| standing.member.features)
-}
-
-/// What a node's own program can do. A removed node does not find itself among the members, but still has all features.
-fn own_features(node: &Node) -> u64 {
-    let view = node.coordinator.view.load();
-    let own = view.nodes.get(&node.me);
-    own.map_or(FEATURES, |standing| standing.member.features)
-}
-
-/// Whether a request came in as many bytes as a program that can do what this node's can would have read, or as one is sent
-/// that can do nothing of it.
-fn is_understood(node: &Node, request: &Request, sent: usize) -> bool {
-    let own = own_features(node);
-    let is_as_for = |features| {
-        let mut expected = BytesMut::with_capacity(USUAL_FRAME_BYTES);
-        put_frame(&mut expected, 0, |out| request.put(features, out));
-        expected.len() == sent
-    };
-    own == FEATURES || is_as_for(own) || is_as_for(0)
 }
 
 impl State {

@@ -21,7 +21,7 @@ use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
 use crate::node::{Node, NodeOptions};
 use crate::peer::{Acknowledgement, Request, Response};
-use crate::replica::{Difference, LAST_KEY, RangeFindings};
+use crate::replica::{LAST_KEY, RangeFindings};
 use crate::storage::{Batch, Space, SyncPolicy};
 
 macro_rules! plants {
@@ -390,18 +390,12 @@ impl Plant {
             (Plant::RowsWithoutDeletions, _, Response::Row(answer)) => {
                 answer.change.superseded.clear()
             }
-            (
-                Plant::SyncedRowsStale,
-                _,
-                Response::Compared(RangeFindings { rows, .. })
-                | Response::LeafRows(Difference { rows, .. }),
-            ) => rows.iter_mut().for_each(|(_, cell)| forget_latest(cell)),
-            (
-                Plant::PagesCutShort,
-                _,
-                Response::Compared(RangeFindings { rows, .. })
-                | Response::LeafRows(Difference { rows, .. }),
-            ) => drop(rows.pop()),
+            (Plant::SyncedRowsStale, _, Response::Compared(RangeFindings { rows, .. })) => {
+                rows.iter_mut().for_each(|(_, cell)| forget_latest(cell))
+            }
+            (Plant::PagesCutShort, _, Response::Compared(RangeFindings { rows, .. })) => {
+                drop(rows.pop())
+            }
             (Plant::PagesTakenForAll, _, Response::Compared(found)) => found.reached = None,
             (Plant::RowsMisplaced, _, Response::Compared(RangeFindings { rows, .. })) => {
                 if let [.., (_, one), (_, other)] = &mut rows[..] {
@@ -411,14 +405,9 @@ impl Plant {
             (Plant::DelayTakenForSkew, _, Response::Pong { now_ms, .. }) => {
                 *now_ms -= asker.coordinator.env.now_ms().saturating_sub(*now_ms);
             }
-            (
-                Plant::OwnEyesOnly | Plant::TwoCoordinators,
-                _,
-                Response::Pong {
-                    outlook: Some(outlook),
-                    ..
-                },
-            ) => miss_everybody(outlook),
+            (Plant::OwnEyesOnly | Plant::TwoCoordinators, _, Response::Pong { outlook, .. }) => {
+                miss_everybody(outlook)
+            }
             (Plant::LeaseTooLong, _, Response::Pong { leased, .. }) => {
                 leased.iter_mut().for_each(|it| it.ms *= 16)
             }
@@ -483,7 +472,7 @@ impl Plant {
                 stands_in && !strict && ambushes > 0 && config.hint_limit == 0
             }
             Plant::PatchOverNothing | Plant::SectorsUnwritten | Plant::PartsMisplaced => {
-                config.has_large_values() && config.replicas > 1 && config.earlier == 0
+                config.has_large_values() && config.replicas > 1
             }
             Plant::HintWithoutRows | Plant::RowsForgottenWithoutClock => {
                 stands_in && sloppy && crashes + cuts > 0
@@ -494,18 +483,16 @@ impl Plant {
             {
                 config.operators.count > 0 && strict
             }
-            Plant::PagesTakenForAll | Plant::RowsMisplaced => {
-                !config.old.is_empty() && config.earlier == 0
-            }
+            Plant::PagesTakenForAll | Plant::RowsMisplaced => !config.old.is_empty(),
             Plant::RowsSoughtFromTheFirst => !config.old.is_empty(),
             Plant::ReapedUnasked => !config.old.is_empty() && cuts + ambushes > 0,
             Plant::JoinKeepsWeight => config.operators.count > 0 && ambushes > 0,
-            Plant::CommandsWithoutEnd => config.earlier == 0 && cuts + config.faults.pauses > 0,
+            Plant::CommandsWithoutEnd => cuts + config.faults.pauses > 0,
             Plant::RemovedHeard => {
                 config.operators.count > 0 && config.may_forget() > 0 && cuts + ambushes > 0
             }
             _ if !config.shows_much() => false,
-            _ if self.is_about_streams_or_leases() && (config.earlier > 0 || !strict) => false,
+            _ if self.is_about_streams_or_leases() && !strict => false,
             Plant::BatchUnapplied => ambushes > 0,
             Plant::LeaseTooLong => cuts + ambushes + config.faults.pauses > 0,
             Plant::PauseUnnoticed => config.faults.pauses > 0,
@@ -539,9 +526,7 @@ impl Plant {
             | Plant::RowsUnasked
             | Plant::RowsWithoutDeletions
             | Plant::ClockAfterTrees => strict && ambushes > 0,
-            Plant::TwoCoordinators => {
-                strict && config.contended && config.earlier == 0 && cuts + ambushes > 0
-            }
+            Plant::TwoCoordinators => strict && config.contended && cuts + ambushes > 0,
             Plant::RepairByTime => strict,
             _ => true,
         }

@@ -132,7 +132,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     world.end();
     let oracle = world.oracle.lock();
     violations.extend(oracle.violations().iter().cloned());
-    if world.config.earlier == 0 && world.config.drift == 0 {
+    if world.config.drift == 0 {
         // A broken link gives UNKNOWN at once, and a forwarded command may begin for two timeouts.
         violations.extend(
             oracle
@@ -319,13 +319,8 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
             let shown = Visible::of(cell.versions(), 0)
                 .map(|visible| visible.text())
                 .unwrap_or_default();
-            // A write of unknown outcome stays beside it if its term is not known: a node that died has forgotten it,
-            // and one of the first release records none.
-            let is_unknown = |op: &Op| op.outcome == Outcome::Unknown;
-            let exact = config.all_follow()
-                && config.faults.nobody_ends()
-                && (config.earlier == 0 || !ops.iter().any(is_unknown));
-            if exact {
+            // A write of unknown outcome stays beside it if its term is not known: a node that died has forgotten it.
+            if config.all_follow() && config.faults.nobody_ends() {
                 check_shown(ops, shown.whole())
             } else {
                 Ok(())
@@ -338,21 +333,15 @@ fn check_key(world: &World, history: &History, key: &SimKey, ops: &[Op]) -> Resu
         _ => Err(format!("{last:?} has expired and is there: {cell:?}")),
     }?;
     if config.is_calm() {
-        // A node of the first release knows no signs of progress: it gives up on large writes, and deposes them.
-        let is_patient = config.earlier == 0 || !config.has_large_values();
-        check_calm(ops, &cell, is_patient)
+        check_calm(ops, &cell)
     } else {
         Ok(())
     }
 }
 
-/// With nothing going wrong there is one coordinator: no siblings, nothing refused, and among patient nodes nothing unknown.
-fn check_calm(ops: &[Op], cell: &Cell, is_patient: bool) -> Result<(), String> {
-    let has_failed = |op: &&Op| match op.outcome {
-        Outcome::Done => false,
-        Outcome::NotDone => op.deed != Deed::Move,
-        Outcome::Unknown => op.deed != Deed::Move && is_patient,
-    };
+/// With nothing going wrong there is one coordinator: no siblings, nothing refused and nothing unknown.
+fn check_calm(ops: &[Op], cell: &Cell) -> Result<(), String> {
+    let has_failed = |op: &&Op| op.outcome != Outcome::Done && op.deed != Deed::Move;
     if let Some(op) = ops.iter().find(has_failed) {
         return Err(format!("nothing went wrong and yet: {op:?}"));
     }

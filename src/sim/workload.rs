@@ -259,7 +259,7 @@ impl SimClient {
 
     /// A key that nobody else writes, by one command after the other, each at whichever node.
     async fn on_own_register(&mut self, key: SimKey) {
-        if self.world.config.lacks == 0 && self.rng.chance(0.15) {
+        if !self.world.config.unbatched && self.rng.chance(0.15) {
             return self.set_twice(&key).await;
         }
         let value = self.value();

@@ -24,9 +24,7 @@ use crate::base::id::{ActorId, ClusterId, Db, NodeId, Partition, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::context::{ContextKey, Sealer};
-use crate::cluster::{
-    FEATURES, FIRST_RELEASE, LEASES, Layouts, Member, MemberState, Membership, STREAMS,
-};
+use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::env::Env;
 use crate::node::{MEMBERSHIP_KEY, Node};
 use crate::replica::{Options, Replica};
@@ -110,7 +108,7 @@ impl World {
     pub fn new(mut config: SimConfig, mut rng: Rng, plant: Option<Plant>) -> Arc<World> {
         if plant.is_some_and(|it| !it.is_about_streams_or_leases() && it != Plant::OwnEyesOnly) {
             // Other plants do not see into batches, and leases would spare the questions that they spoil.
-            (config.lacks, config.drift) = (STREAMS | LEASES, 0);
+            (config.unbatched, config.drift) = (true, 0);
         }
         let oracle = Arc::new(Mutex::new(Oracle::new(config.partitions)));
         let net = Net::new(oracle.clone(), rng.fork(), config.faults.weather, plant);
@@ -278,6 +276,10 @@ impl World {
             ..Rules::default()
         };
         node.coordinator.throttle.set_rules(rules);
+        if self.config.unbatched {
+            node.coordinator.disable_batches();
+            node.coordinator.leases.set_on(false);
+        }
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {
             node.coordinator
@@ -640,11 +642,7 @@ impl World {
                 format!("z{}", at % self.config.zones)
             },
             weight: 1,
-            features: if at < self.config.earlier && life == 1 {
-                FIRST_RELEASE
-            } else {
-                FEATURES & !self.config.lacks
-            },
+            features: FEATURES,
             state: MemberState::Up,
             decision: 0,
         }

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::{Bytes, BytesMut};
+use redynamo::base::codec::DecodeError;
+use redynamo::cluster::FEATURES;
 use redynamo::peer::{Request, Response};
 
 use super::process::Node;
@@ -165,38 +167,46 @@ fn freeze(place: &Path, archive: &Path) {
     assert!(tar.unwrap().success());
 }
 
-#[test]
-fn frames_of_the_first_version_are_read_and_written_as_they_were() {
-    assert!(read_and_write(include_str!("../frozen/frames-1.txt"), 0b1) > 100);
+/// The frames of one kind in `frames-0.2.0.txt`, whose header says how they were made.
+fn frames(kind: &str) -> Vec<Bytes> {
+    let lines = include_str!("../frozen/frames-0.2.0.txt").lines();
+    let bytes = |hex: &str| {
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        (0..hex.len()).step_by(2).map(byte).collect()
+    };
+    let of_kind = lines.filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
+    let frames: Vec<Bytes> = of_kind.map(bytes).collect();
+    assert!(!frames.is_empty(), "no {kind}");
+    frames
 }
 
-/// What follows them since: where a delta is told, also what came and went within its command.
 #[test]
-fn frames_of_the_second_version_are_read_and_written_as_they_were() {
-    assert!(read_and_write(include_str!("../frozen/frames-2.txt"), 0b11) > 10);
-}
-
-/// Reads frames, and writes them anew for a program that can do `features`; answers how many there were.
-fn read_and_write(frames: &str, features: u64) -> usize {
-    let mut seen = 0;
-    for line in frames.lines() {
-        let (kind, hex) = line.split_once(' ').unwrap();
-        let frame: Bytes = (0..hex.len())
-            .step_by(2)
-            .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
-            .collect::<Vec<u8>>()
-            .into();
-        let mut again = BytesMut::new();
-        match kind {
-            "request" => Request::read(frame.clone())
-                .unwrap_or_else(|error| panic!("{line}: {error}"))
-                .put(features, &mut again),
-            _ => Response::read(frame.clone())
-                .unwrap_or_else(|error| panic!("{line}: {error}"))
-                .put(&mut again),
-        }
-        assert_eq!(again, frame, "{line}");
-        seen += 1;
+fn frames_of_0_2_0_are_read_and_written_as_they_were() {
+    for frame in frames("request") {
+        let (read, mut again) = (Request::read(frame.clone()), BytesMut::new());
+        read.unwrap_or_else(|error| panic!("{frame:x}: {error}"))
+            .put(FEATURES, &mut again);
+        assert_eq!(again, frame);
     }
-    seen
+    for frame in frames("response") {
+        let (read, mut again) = (Response::read(frame.clone()), BytesMut::new());
+        read.unwrap_or_else(|error| panic!("{frame:x}: {error}"))
+            .put(&mut again);
+        assert_eq!(again, frame);
+    }
+}
+
+#[test]
+fn requests_that_0_2_0_writes_for_an_unknown_peer_are_read() {
+    for frame in frames("featureless") {
+        Request::read(frame.clone()).unwrap_or_else(|error| panic!("{frame:x}: {error}"));
+    }
+}
+
+#[test]
+fn retired_message_numbers_are_not_reused() {
+    let request = Request::read(Bytes::from_static(&[9]));
+    assert_eq!(request.err(), Some(DecodeError::Unknown("request")));
+    let response = Response::read(Bytes::from_static(&[10]));
+    assert_eq!(response.err(), Some(DecodeError::Unknown("response")));
 }

@@ -1,10 +1,11 @@
-//! Rolling upgrades: a node works with one of the program before it, and with one of the next. The other one is played
-//! here, on the wire: it says what such a program says, and what it is sent must be what such a program can read.
+//! Upgrades: a node works with one of 0.2.0 and with one of the next version, and refuses one of 0.1.0. The other node is
+//! played here, on the wire.
 //!
-//! `REDYNAMO_FORMER=path` names a build of an earlier release, from which a cluster is then upgraded under load.
+//! `REDYNAMO_FORMER=path` names a real build of 0.2.0, from which a cluster is upgraded under load.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
@@ -12,11 +13,13 @@ use std::time::Instant;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::{Reader, put_bytes};
-use redynamo::base::id::{Db, NodeId};
-use redynamo::cluster::{FEATURES, Health, Member, MemberState, Membership};
+use redynamo::base::id::{ClusterId, Db, NodeId};
+use redynamo::cluster::{Health, Member, MemberState, Membership, Outlook};
+use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{Request, Response};
+use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports, holdings};
 use super::wire::{Value, Wire, request};
@@ -28,6 +31,23 @@ struct Program {
     /// What it says of itself besides.
     more: &'static [u8],
 }
+
+const V0_1_0: Program = Program {
+    version: 2,
+    features: 0x7f,
+    more: b"",
+};
+
+const V0_2_0: Program = Program {
+    features: 0x1fff,
+    ..V0_1_0
+};
+
+/// The id of the node that is played.
+const OTHER: NodeId = NodeId(7);
+
+const ADVICE: &str = "node other runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, \
+                      or stop all nodes";
 
 /// One end of a connection between nodes.
 struct Line {
@@ -79,9 +99,9 @@ fn secret() -> LinkSecret {
 
 impl Program {
     /// How its node introduces itself: in bytes, since it may say more than is understood here.
-    fn hello(&self, port: u16) -> Vec<u8> {
+    fn hello(&self, port: u16, cluster: Option<ClusterId>) -> Vec<u8> {
         let member = Member {
-            id: NodeId(7),
+            id: OTHER,
             incarnation: 1,
             name: "other".into(),
             host: "127.0.0.1".into(),
@@ -106,7 +126,7 @@ impl Program {
         HandshakeStep::Hello(Hello {
             version,
             cluster_name,
-            cluster: None,
+            cluster,
             member,
             seeks: String::new(),
             nonce: [7; 16],
@@ -119,7 +139,7 @@ impl Program {
     /// Joins the cluster of the node that listens for others on `port`.
     fn join(&self, port: u16, own_port: u16) -> Membership {
         let mut line = Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap());
-        let hello = self.hello(own_port);
+        let hello = self.hello(own_port, None);
         line.say(0, &hello);
         let HandshakeStep::Challenge { nonce, proof } = line.hear_step() else {
             panic!("a challenge")
@@ -137,10 +157,10 @@ impl Program {
     }
 }
 
-/// Takes the node's connections, and answers as one that owns what it is told; hands on the deltas that it is sent.
-fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) {
-    for stream in listener.incoming() {
-        let mut line = Line::over(stream.unwrap());
+/// Takes the next connection through the handshake, and welcomes it with these members.
+fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
+    loop {
+        let mut line = Line::over(listener.accept().unwrap().0);
         let Some(hello) = line.hear() else { continue };
         line.step(&HandshakeStep::Challenge {
             nonce: [9; 16],
@@ -154,6 +174,14 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
             membership: membership.clone(),
             former: None,
         });
+        return line;
+    }
+}
+
+/// Takes the node's connections, and answers as one that owns what it is told; hands on the deltas that it is sent.
+fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) {
+    loop {
+        let mut line = welcome(listener, membership);
         while let Some(Frame { id, body }) = line.hear() {
             let response = match Request::read(body.clone()).unwrap() {
                 // It coordinates nothing.
@@ -164,7 +192,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                         votes: true,
                     },
                     now_ms: 0,
-                    outlook: None,
+                    outlook: Outlook::default(),
                     leased: None,
                 },
                 Request::Members(members) => Response::Members(members),
@@ -184,14 +212,24 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
     }
 }
 
-/// The first delta that such a node is sent of a command that wrote one key twice.
-fn told_to(program: &Program) -> Bytes {
-    let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::new(dir.path(), "node", &["--partitions", "16"]);
+/// A node that the played one has joined, the port at which that one is dialled, and the members.
+fn joined_by(program: &Program, place: &Path) -> (Node, TcpListener, Membership) {
+    let mut node = Node::new(place, "node", &["--partitions", "16"]);
     node.serve();
     let [port] = free_ports();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     let membership = program.join(node.peer_port, port);
+    (node, listener, membership)
+}
+
+/// The first delta that such a node is sent of a command that wrote one key twice.
+fn told_to(program: &Program) -> Bytes {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, listener, membership) = joined_by(program, dir.path());
+    for member in membership.present() {
+        let checked = V0_2_0.features;
+        assert_eq!(member.features & checked, checked, "0.2.0 checks each bit");
+    }
     let (told, deltas): (_, Receiver<Bytes>) = channel();
     thread::spawn(move || serve(&listener, &membership, &told));
     let mut wire = node.wire();
@@ -210,38 +248,96 @@ fn told_to(program: &Program) -> Bytes {
     }
 }
 
-/// As a program that can do `features` writes the same.
-fn written_for(features: u64, body: &Bytes) -> BytesMut {
-    let mut out = BytesMut::new();
-    Request::read(body.clone()).unwrap().put(features, &mut out);
-    out
-}
-
 #[test]
-fn a_node_of_the_program_before_is_told_what_it_can_read() {
-    let before = Program {
-        version: VERSION - 1,
-        features: 0b1,
-        more: b"",
-    };
-    let body = told_to(&before);
-    assert_eq!(written_for(0b1, &body), body);
-    assert_ne!(written_for(FEATURES, &body), body, "this program says more");
-}
-
-#[test]
-fn a_node_of_the_next_program_is_admitted_whatever_more_it_says() {
+fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
     let next = Program {
         version: VERSION + 1,
         features: u64::MAX,
         more: b"more",
     };
-    let body = told_to(&next);
-    assert_eq!(written_for(FEATURES, &body), body);
-    let Ok(Request::Apply { delta, .. }) = Request::read(body) else {
-        panic!("a delta")
-    };
-    assert!(delta.first.is_some(), "the key was written twice");
+    for program in [V0_2_0, next] {
+        let Ok(Request::Apply { delta, .. }) = Request::read(told_to(&program)) else {
+            panic!("a delta")
+        };
+        assert!(delta.first.is_some(), "the key was written twice");
+    }
+}
+
+#[test]
+fn a_dialler_of_0_1_0_is_refused_with_advice() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, _listener, membership) = joined_by(&V0_2_0, dir.path());
+    for cluster in [None, Some(membership.cluster)] {
+        let mut line =
+            Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, node.peer_port)).unwrap());
+        line.say(0, &V0_1_0.hello(1, cluster));
+        let step = line.hear_step();
+        assert!(
+            matches!(&step, HandshakeStep::Refused(why) if why.starts_with(ADVICE)),
+            "{step:?}"
+        );
+        assert!(line.hear().is_none());
+    }
+}
+
+#[test]
+fn an_acceptor_of_0_1_0_is_refused_with_advice() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, listener, mut membership) = joined_by(&V0_2_0, dir.path());
+    membership.members.get_mut(&OTHER).unwrap().features = V0_1_0.features;
+    let address = listener.local_addr().unwrap().to_string();
+    let is_hung_up_on = |membership: &Membership| welcome(&listener, membership).hear().is_none();
+    assert!(is_hung_up_on(&membership), "a member sends it no request");
+    node.wait_until_it_says(&format!("No link to node {OTHER} at {address}: {ADVICE}"));
+    drop(node);
+
+    let [port] = free_ports();
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
+    let address = format!("127.0.0.1:{port}");
+    let mut joiner = Node::new(dir.path(), "joiner", &["--join", &address]);
+    joiner.start();
+    membership.members.retain(|id, _| *id == OTHER);
+    drop(welcome(&listener, &membership));
+    joiner.wait_until_it_says(&format!(
+        "Not joined yet, trying again: {address}: {ADVICE}"
+    ));
+}
+
+/// Changes the members that a stopped node has stored into those that 0.1.0 would have left.
+fn store_members_of_0_1_0(node: &Node) {
+    let store = DiskStore::open(&node.dir, DiskOptions::default()).unwrap();
+    let stored = store.get(Space::Node, MEMBERSHIP_KEY).unwrap().unwrap();
+    let mut membership = Membership::read(&mut Reader::new(stored)).unwrap();
+    for member in membership.members.values_mut() {
+        member.features = V0_1_0.features;
+    }
+    let change = Change::put(Space::Node, MEMBERSHIP_KEY, membership.encode());
+    store.write(vec![change], Durability::Synced).unwrap();
+}
+
+#[test]
+fn a_cluster_that_was_stopped_as_0_1_0_starts_whole_on_this_version() {
+    let mut cluster = Cluster::of(3, &["--partitions", "16"]);
+    assert_eq!(cluster.nodes[0].wire().say("SET k v"), "OK".into());
+    for node in &mut cluster.nodes {
+        assert_eq!(node.terminate().code(), Some(0));
+        store_members_of_0_1_0(node);
+    }
+    // The first two have to link and to serve while their record of the third is still that of 0.1.0.
+    for node in &mut cluster.nodes[..2] {
+        node.serve();
+    }
+    let mut wire = cluster.nodes[1].wire();
+    eventually("two nodes serve", || wire.say("GET k") == "v".into());
+    let members = wire.say("DYNAMO.NODES");
+    let is_old = |it: &&Value| it.field("features").int() == V0_1_0.features.cast_signed();
+    assert_eq!(members.items().iter().filter(is_old).count(), 1);
+    cluster.nodes[2].serve();
+    cluster.wait_until_whole();
+    for node in &cluster.nodes {
+        assert_eq!(node.wire().say("GET k"), "v".into());
+        assert!(!node.log().contains("runs 0.1.0"), "{}", node.log());
+    }
 }
 
 /// Writes rounds of a string, a member and an increment until `is_over`; answers for each round which were acknowledged.

@@ -34,13 +34,7 @@ fn is_unknown(reply: &Reply) -> bool {
 
 /// Three owners of one partition, in the order in which they coordinate, all in a strict database.
 async fn three(seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
-    three_of(seed, plant, 0).await
-}
-
-/// Like [`three`], but `earlier` of the nodes run the previous version.
-async fn three_of(seed: u64, plant: Option<Plant>, earlier: usize) -> (Arc<World>, Vec<usize>) {
     let mut config = config(3, 3, 1);
-    config.earlier = earlier;
     config.options.strict = StrictDatabases::These(vec![1]);
     let world = started_with(config, seed, plant).await;
     let owners = world.owners(Partition(0));
@@ -49,8 +43,8 @@ async fn three_of(seed: u64, plant: Option<Plant>, earlier: usize) -> (Arc<World
 
 #[test]
 fn a_key_has_one_coordinator_although_one_link_of_three_is_broken() {
-    let exact = count_beside(None, 0);
-    let two = count_beside(Some(Plant::OwnEyesOnly), 0);
+    let exact = count_beside(None);
+    let two = count_beside(Some(Plant::OwnEyesOnly));
     assert!(exact.unknown < 40, "{exact:?}");
     assert!(
         two.waited > exact.waited.mul_f64(1.3),
@@ -68,7 +62,7 @@ struct Counted {
 }
 
 /// Two at a time, through different nodes, while links are broken in several ways. No number may be given twice.
-fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
+fn count_beside(plant: Option<Plant>) -> Counted {
     let mut counted = Counted::default();
     for (seed, ways) in (0..).zip([
         &[(0, 1), (1, 0)][..],
@@ -79,7 +73,7 @@ fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
     ]) {
         for cut in [Cut::Swallow, Cut::Stall] {
             simulate(async {
-                let (world, owners) = three_of(seed, plant, earlier).await;
+                let (world, owners) = three(seed, plant).await;
                 ways.iter()
                     .for_each(|(from, to)| world.set_cut(owners[*from], owners[*to], Some(cut)));
                 let mut given = BTreeSet::new();
@@ -101,7 +95,7 @@ fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
                     sleep(Duration::from_millis(50)).await;
                 }
                 assert!(
-                    done > 700 || plant.is_some() || earlier > 0,
+                    done > 700 || plant.is_some(),
                     "{ways:?} {cut:?}: {done} of 800 done"
                 );
                 world.calm();
@@ -111,16 +105,6 @@ fn count_beside(plant: Option<Plant>, earlier: usize) -> Counted {
         }
     }
     counted
-}
-
-/// Those of an earlier program tell nobody under which term they write.
-/// Their silence is no proof that no later coordinator counted an increment.
-#[test]
-fn no_number_is_given_twice_where_nodes_run_two_programs() {
-    for earlier in [1, 2] {
-        let counted = count_beside(None, earlier);
-        assert!(counted.unknown < 2_000, "of 8,000: {counted:?}");
-    }
 }
 
 /// Until the third node's word counts, both ends of a link that refuses coordinate.

@@ -33,8 +33,7 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
     SimConfig {
         nodes,
         replicas,
-        earlier: 0,
-        lacks: 0,
+        unbatched: false,
         drift: 0,
         second: None,
         zones: 0,

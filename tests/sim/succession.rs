@@ -240,23 +240,18 @@ fn a_coordinator_that_has_forgotten_terms_removes_a_deposed_value_on_the_word_of
     }
 }
 
-/// Such an owner may have built on either value under a term that nobody else knows.
 #[test]
-fn no_value_is_removed_as_deposed_while_an_owner_runs_the_first_release() {
-    for (earlier, values) in [(0, 1), (1, 2)] {
-        simulate(async {
-            let mut config = config(3, 3, 1);
-            config.earlier = earlier;
-            let cluster = Cluster::of(config, 0).await;
-            let deposed = put_beside_acknowledged(&cluster).await;
-            for place in 0..3 {
-                let node = cluster.node(place);
-                node.coordinator.note_written(&deposed, Term::NONE);
-            }
-            assert_eq!(cluster.insist(0, STRICT, "SET k v NX").await, Reply::Nil);
-            cluster.heal().await;
-            assert_eq!(cluster.siblings("k"), values);
-            cluster.world.end();
-        });
-    }
+fn a_deposed_value_is_removed_when_all_owners_remember_its_term() {
+    simulate(async {
+        let cluster = Cluster::start(3, 0).await;
+        let deposed = put_beside_acknowledged(&cluster).await;
+        for place in 0..3 {
+            let node = cluster.node(place);
+            node.coordinator.note_written(&deposed, Term::NONE);
+        }
+        assert_eq!(cluster.insist(0, STRICT, "SET k v NX").await, Reply::Nil);
+        cluster.heal().await;
+        assert_eq!(cluster.siblings("k"), 1);
+        cluster.world.end();
+    });
 }

@@ -13,7 +13,7 @@ use redynamo::replication::scripts::transaction;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{SimConfig, World, check};
+use redynamo::sim::{World, check};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -150,42 +150,6 @@ fn stay_whole(quorum: Quorum, databases: StrictDatabases, seeds: std::ops::Range
         });
     }
     assert!(acknowledged > 0, "nothing was ever done");
-}
-
-/// What came and went within a transaction is told to those whose program knows of it, and to no others.
-#[test]
-fn a_cluster_that_is_upgraded_node_by_node_goes_on_and_tells_each_what_its_program_reads() {
-    simulate(async {
-        let world = started(
-            SimConfig {
-                earlier: 3,
-                ..config(3, 3, 4)
-            },
-            1,
-        )
-        .await;
-        for upgraded in 0..=3 {
-            for at in 0..3 {
-                let lines = ["1", "2"].map(|value| format!("SET k{at} {value}{upgraded}"));
-                let done = execute(&world, at, Quorum::default(), lines).await;
-                assert!(
-                    matches!(done, Some(Reply::Array(_))),
-                    "{done:?} with {upgraded} of them upgraded"
-                );
-            }
-            if upgraded < 3 {
-                world.crash(upgraded, Crash::Stop);
-                world.start(upgraded);
-                assert!(world.settled(Duration::from_secs(60)).await);
-            }
-        }
-        sleep(Duration::from_secs(10)).await;
-        assert_eq!(
-            (check::converged(&world), world.oracle.lock().violations()),
-            (Ok(()), &[][..])
-        );
-        world.end();
-    });
 }
 
 #[test]

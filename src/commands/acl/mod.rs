@@ -111,7 +111,6 @@ fn set_user(call: &Call, users: &Users, host: &dyn Host) -> Answer {
     if !is_word(call.arg(2)) {
         return Err("ERR Usernames can't contain spaces or null characters".into());
     }
-    host.may_change_users()?;
     check_room(users, call.arg(2), call.cursor(3).rest())?;
     let all_channels = host
         .config_get(&["acl-pubsub-default".into()])

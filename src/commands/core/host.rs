@@ -46,9 +46,6 @@ pub trait Host: Send + Sync {
     /// Whether a new connection is the user `default` without a login.
     fn needs_no_login(&self) -> bool;
 
-    /// Checks that all nodes are able to enforce a change of users.
-    fn may_change_users(&self) -> Result<(), String>;
-
     /// Replaces all users by those of the ACL file, or changes nothing.
     fn load_users(&self) -> Result<(), String>;
 

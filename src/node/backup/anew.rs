@@ -16,7 +16,6 @@ use super::frame::{Frame, Gathered};
 use super::{Backups, Site, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
-use crate::cluster::OUTLOOKS;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
@@ -157,7 +156,7 @@ impl Backups {
         let mut files = Vec::new();
         let mut away = Vec::new();
         for (node, standing) in &view.nodes {
-            if *node != self.core.me && !(standing.live && view.can(*node, OUTLOOKS)) {
+            if *node != self.core.me && !standing.live {
                 away.push(standing.member.name.clone());
                 continue;
             }

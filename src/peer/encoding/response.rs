@@ -17,8 +17,8 @@ impl Response {
                 digest.put(out);
                 health.put(out);
                 out.put_u64(*now_ms);
-                outlook.iter().for_each(|outlook| outlook.put(out));
-                if let Some(leased) = leased.as_ref().filter(|_| outlook.is_some()) {
+                outlook.put(out);
+                if let Some(leased) = leased {
                     out.put_u64(leased.ms);
                     put_all(out, &leased.partitions, |out, at| out.put_u16(at.0));
                 }
@@ -72,29 +72,9 @@ impl Response {
                 out.put_u8(9);
                 put_all(out, hashes, |out, hash| out.put_u128(*hash));
             }
-            Response::LeafRows(Difference {
-                rows,
-                lacking,
-                next,
-                incarnation,
-            }) => {
-                out.put_u8(10);
-                put_all(out, rows, |out, (row, cell)| {
-                    put_bytes(out, row);
-                    cell.put(out);
-                });
-                put_all(out, lacking, |out, hash| out.put_u128(*hash));
-                put_option(out, next.as_ref(), |out, (place, row)| {
-                    out.put_u16(*place);
-                    put_bytes(out, row);
-                });
-                out.put_u64(*incarnation);
-            }
             Response::Compared(found) => {
-                let named = found.reached.as_ref().and_then(|reached| reached.key_range);
-                out.put_u8(if named.is_some() { 23 } else { 21 });
+                out.put_u8(if found.reached.is_some() { 23 } else { 21 });
                 put_found(out, found);
-                named.iter().for_each(|key_range| out.put_u32(*key_range));
             }
             Response::Held(held) => {
                 out.put_u8(24);
@@ -184,7 +164,7 @@ impl Response {
                 digest: Digest::read(reader)?,
                 health: Health::read(reader)?,
                 now_ms: reader.u64()?,
-                outlook: read_last(reader, Outlook::read)?,
+                outlook: Outlook::read(reader)?,
                 leased: read_last(reader, |reader| {
                     Ok(Leased {
                         ms: reader.u64()?,
@@ -219,12 +199,6 @@ impl Response {
             },
             8 => Response::Snapshot(read_snapshot(reader)?),
             9 => Response::Leaves(read_all(reader, Reader::u128)?),
-            10 => Response::LeafRows(Difference {
-                rows: read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?,
-                lacking: read_all(reader, Reader::u128)?,
-                next: read_option(reader, |reader| Ok((reader.u16()?, reader.bytes()?)))?,
-                incarnation: reader.u64()?,
-            }),
             24 => Response::Held(read_held(reader)?),
             25 => Response::Backup(read_option(reader, |reader| {
                 Ok((reader.bytes()?, read_place(reader)?))
@@ -256,16 +230,7 @@ impl Response {
             },
             27 => Response::Lent(Loan::read(reader)?),
             28 => Response::Bytes(reader.bytes()?),
-            21 => Response::Compared(read_found(reader)?),
-            23 => {
-                let mut found = read_found(reader)?;
-                let reached = found
-                    .reached
-                    .as_mut()
-                    .ok_or(DecodeError::Invalid("end of a page"))?;
-                reached.key_range = Some(reader.u32()?);
-                Response::Compared(found)
-            }
+            21 | 23 => Response::Compared(read_found(reader)?),
             22 => Response::Named(read_all(reader, |reader| {
                 Ok((Reply::read(reader)?, read_shape(reader)?, reader.u64()?))
             })?),

@@ -24,7 +24,7 @@ mod reclaim;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -50,8 +50,6 @@ pub struct Pages {
     committer: Committer,
     sizes: TextSizes,
     budget: Arc<Budget>,
-    /// Whether all peers can read patches.
-    patches: AtomicBool,
     next_id: AtomicU64,
     pending: Mutex<Pending>,
     blob_store: Arc<BlobStore>,
@@ -88,7 +86,6 @@ impl Pages {
             committer,
             sizes,
             budget: Arc::default(),
-            patches: AtomicBool::new(true),
             next_id: AtomicU64::new(first_id),
             pending: Mutex::default(),
             blobs: Mutex::default(),
@@ -99,20 +96,7 @@ impl Pages {
 
     /// The sizes at which texts change their form.
     pub fn sizes(&self) -> TextSizes {
-        let patches = self.patches.load(Ordering::Relaxed);
-        TextSizes {
-            edited: if patches {
-                self.sizes.edited
-            } else {
-                usize::MAX
-            },
-            ..self.sizes
-        }
-    }
-
-    /// Says whether all peers can read patches. While one cannot, a string that is written into is told whole.
-    pub fn allow_patches(&self, allowed: bool) {
-        self.patches.store(allowed, Ordering::Relaxed);
+        self.sizes
     }
 
     /// The memory that large things in flight may take on this node.

@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::compare::LeafRows;
-use super::differ::{cost, weigh};
+use super::weight::{cost, weigh};
 use crate::base::id::Region;
 use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
@@ -75,8 +75,8 @@ pub fn rows_said(key_ranges: &[Described]) -> usize {
 /// How far a page came: key ranges before this one were compared as a whole, those behind it not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageEnd {
-    /// The key range that it ends in, by its place among those asked about. Programs of before name the row alone.
-    pub key_range: Option<u32>,
+    /// The key range that it ends in, by its place among those asked about.
+    pub key_range: u32,
     /// The row that it ends before.
     pub row: Bytes,
 }
@@ -100,23 +100,6 @@ pub struct RangeFindings {
 }
 
 impl RangeFindings {
-    /// Adapts the findings for an older peer, which assumes that all rows before the page's end
-    /// were compared. If its ranges were not ascending, it would take uncompared rows for equal,
-    /// and finally for deleted. So it is told of another incarnation and starts over, with the rows
-    /// that it has received no longer differing.
-    pub fn by_row(mut self, asked: &[Described]) -> RangeFindings {
-        let in_order = asked.is_sorted_by(|one, next| one.key_range.to <= next.key_range.from);
-        if let Some(reached) = &mut self.reached {
-            reached.key_range = None;
-            self.incarnation = if in_order {
-                self.incarnation
-            } else {
-                !self.incarnation
-            };
-        }
-        self
-    }
-
     /// How many rows, and about how many bytes they take.
     pub fn weight(&self) -> (usize, usize) {
         weigh(&self.rows)
@@ -137,8 +120,7 @@ pub enum Next {
 /// What the side that pulls has still to compare.
 ///
 /// Everything lies in one stack, what comes first on top, so questions ascend whatever the answers
-/// were: the protocol promises that to the peer, and older versions conclude from a row that all
-/// before it was compared.
+/// were: the protocol promises that to the peer.
 #[derive(Debug, Clone, Default)]
 pub struct Comparison {
     /// What is left.
@@ -365,11 +347,7 @@ struct End {
 impl End {
     /// None if that is no place in what was asked, or nothing was compared.
     fn of(PageEnd { key_range, row }: PageEnd, asked: &[Piece]) -> Option<End> {
-        // Questions ascend, so the row tells the key range where nobody names it.
-        let at = key_range.map_or_else(
-            || asked.partition_point(|piece| piece.key_range.to <= row),
-            |at| at as usize,
-        );
+        let at = key_range as usize;
         let KeyRange { from, to } = &asked.get(at)?.key_range;
         let gets_on = at > 0 || *from < row;
         (gets_on && *from <= row && row < *to).then_some(End { at, row })
@@ -454,10 +432,7 @@ impl Replica {
                         ControlFlow::Continue(())
                     })?;
                     found.lacking.extend(lacking.into_values());
-                    found.reached = stopped.map(|row| PageEnd {
-                        key_range: Some(at),
-                        row,
-                    });
+                    found.reached = stopped.map(|row| PageEnd { key_range: at, row });
                 }
             }
             if found.reached.is_some() {

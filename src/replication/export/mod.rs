@@ -22,7 +22,6 @@ pub use self::summary::ExportSummary;
 use super::Coordinator;
 use super::multi_key::scan::{ScanScope, is_asked};
 use crate::base::id::{NodeId, Partition};
-use crate::cluster::EXPORTS;
 use crate::commands::node::follow::Follower;
 use crate::model::Fault;
 use crate::peer::{FeedPlan, FeedStep, Request, Response};
@@ -46,9 +45,6 @@ pub enum ExportError {
     /// Keys of this partition might be missing.
     #[error("too few owners of partition {0} are up, or it has moved; see 'redynamo status'")]
     Owners(u16),
-    /// The named node cannot take part.
-    #[error("{0} runs an older version, which cannot export")]
-    Older(String),
     /// The named node has gone.
     #[error("{0} does not answer")]
     Silent(String),
@@ -230,9 +226,6 @@ impl Coordinator {
             let node = view
                 .coordinator(partition)
                 .ok_or(ExportError::Owners(partition.0))?;
-            if !view.can(node, EXPORTS) {
-                return Err(ExportError::Older(self.member_name(node)));
-            }
             shares.entry(node).or_default().push(partition);
         }
         Ok(shares)

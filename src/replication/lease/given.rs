@@ -11,7 +11,6 @@ use tokio::time::{sleep, timeout};
 
 use super::length_ms;
 use crate::base::id::{NodeId, Partition, Term};
-use crate::cluster::LEASES;
 use crate::peer::{Leased, Request, Response};
 use crate::replication::CoordinatorCore;
 
@@ -35,7 +34,7 @@ struct GivenLease {
 impl GivenLeases {
     pub(in crate::replication) fn new(core: &Arc<CoordinatorCore>) -> Arc<GivenLeases> {
         let view = core.view.load();
-        let until_ms = if view.is_alone() || !view.can(view.me, LEASES) {
+        let until_ms = if view.is_alone() {
             0
         } else {
             core.env.uptime_ms() + length_ms(core.timeout)

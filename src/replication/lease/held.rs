@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use super::length_ms;
 use crate::base::id::{NodeId, Partition, Region, Term};
-use crate::cluster::{ClusterView, LEASES};
+use crate::cluster::ClusterView;
 use crate::peer::Leased;
 use crate::replication::CoordinatorCore;
 use crate::replication::quorum::to_meet_all;
@@ -151,11 +151,9 @@ impl HeldLeases {
         let (mark, asked_ms) = (self.mark(), self.core.env.uptime_ms());
         let (view, wanted_ms) = (self.core.view.load(), &self.wanted_ms);
         let since_ms = asked_ms.saturating_sub(wanted_ms.load(Ordering::Relaxed));
-        // A coordinator of the first release would confirm what it finds without the lessors' consent.
         let asks = u128::from(since_ms) < self.core.timeout.as_millis()
             && self.is_on.load(Ordering::Relaxed)
-            && !view.epoch.is_changing()
-            && view.nodes.keys().all(|node| view.can(*node, LEASES));
+            && !view.epoch.is_changing();
         let term_of = |(at, place): (Partition, &Mutex<SmallVec<[Lessor; 2]>>)| {
             let is_asked = view.coordinator(at) == Some(view.me)
                 && place.lock().iter().any(|it| it.node == peer);

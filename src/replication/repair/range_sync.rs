@@ -48,7 +48,6 @@ impl Syncs {
                 region,
                 key_ranges,
                 catch_up: work == Work::CatchUp,
-                names_end: true,
             };
             let Response::Compared(found) = self.ask_peer(peer, &request).await? else {
                 return Err(SyncError::Away);

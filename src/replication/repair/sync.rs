@@ -16,7 +16,6 @@ use futures_util::{StreamExt, stream};
 use super::throttle::Work;
 use crate::base::id::{NodeId, Partition, Region, Term};
 use crate::causality::Dot;
-use crate::cluster::OUTLOOKS;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
@@ -403,7 +402,7 @@ impl Syncs {
     ) -> Result<(), SyncError> {
         let due = pulling.due();
         let leaves = self.core.replica.unlike(region, differed);
-        if due.is_empty() || leaves.is_empty() || !self.core.view.load().can(peer, OUTLOOKS) {
+        if due.is_empty() || leaves.is_empty() {
             return Ok(());
         }
         let mut missing = Vec::new();

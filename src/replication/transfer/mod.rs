@@ -8,7 +8,7 @@
 //! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
 //! sender no memory. Each part is a sign of [progress](super::under_way). A transfer that fails is a message that was lost.
 //!
-//! A peer of the first release is sent everything whole. This file is the sending side, [`fetch`] the receiving one.
+//! A node that was removed is sent everything whole. This file is the sending side, [`fetch`] the receiving one.
 
 mod fetch;
 mod lines;
@@ -31,7 +31,7 @@ use crate::base::id::{NodeId, Region};
 use crate::causality::Text;
 use crate::causality::cell::texts_of;
 use crate::causality::text::{LargeText, Loan};
-use crate::cluster::{FEATURES, TRANSFERS};
+use crate::cluster::FEATURES;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::text::load_open;
@@ -81,7 +81,7 @@ impl Transfers {
             return self.core.env.call(peer, request);
         };
         let is_patch = |(.., text): (_, _, &Text)| text.patch().is_some();
-        if delta.large_texts().any(is_patch) && !self.can(peer) {
+        if delta.large_texts().any(is_patch) && !self.lends_to(peer) {
             return not_sent();
         }
         if has_open(delta) {
@@ -95,7 +95,7 @@ impl Transfers {
                 _ => not_sent(),
             };
         }
-        if delta.weight() <= self.message_bytes() || !self.can(peer) {
+        if delta.weight() <= self.message_bytes() || !self.lends_to(peer) {
             return self.core.env.call(peer, request);
         }
         self.call_lent(peer, delta.region, request).0
@@ -108,7 +108,7 @@ impl Transfers {
         region: Region,
         request: &Request,
     ) -> (Call, Option<LentCommand<'_>>) {
-        if request.weight() <= self.message_bytes() || !self.can(peer) {
+        if request.weight() <= self.message_bytes() || !self.lends_to(peer) {
             return (self.core.env.call(peer, request), None);
         }
         let (call, loan) = self.call_lent(peer, region, request);
@@ -132,15 +132,12 @@ impl Transfers {
             Response::Compared(found) => {
                 self.lend_texts(peer, region, found.rows.texts().map(|(.., text)| text))
             }
-            Response::LeafRows(found) => {
-                self.lend_texts(peer, region, found.rows.texts().map(|(.., text)| text))
-            }
             _ => Ok(()),
         };
         if let Err(fault) = lent {
             return Response::Refused(fault.to_string());
         }
-        if answer.weight() <= self.message_bytes() || !self.can(peer) {
+        if answer.weight() <= self.message_bytes() || !self.lends_to(peer) {
             return answer;
         }
         self.core.env.step_aside();
@@ -211,7 +208,7 @@ impl Transfers {
         mut texts: impl Iterator<Item = &'a mut Text>,
     ) -> Result<(), Fault> {
         let mut lend = |piece: &Text| match piece.large() {
-            Some(LargeText::Open(_)) if self.can(peer) => {
+            Some(LargeText::Open(_)) if self.lends_to(peer) => {
                 let loan = self.lend(piece.clone(), region);
                 let loan = loan.ok_or_else(|| Fault::Busy("too much is lent".into()))?;
                 Ok(Some(LargeText::Lent(loan).into()))
@@ -240,10 +237,10 @@ impl Transfers {
         self.core.replica.pages().sizes().message
     }
 
-    /// Whether a peer fetches what is lent. A node that was removed is not known to.
-    pub fn can(&self, peer: NodeId) -> bool {
+    /// Whether large things are lent to a peer. Fetching them may be refused once either node has been removed.
+    pub fn lends_to(&self, peer: NodeId) -> bool {
         let view = self.core.view.load();
-        view.can(peer, TRANSFERS) && view.can(view.me, TRANSFERS)
+        view.is_member(peer) && view.is_member(view.me)
     }
 }
 

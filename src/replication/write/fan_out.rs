@@ -27,7 +27,6 @@ use super::term::SlowWrite;
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
-use crate::cluster::{ClusterView, Health, STREAMS};
 use crate::env::CallError;
 use crate::metrics;
 use crate::model::Delta;
@@ -157,7 +156,7 @@ impl Coordinator {
                 // hold rows of an earlier ownership, and would report conflicts that are none.
                 *looks = conditional && owner.roles[0] != QuorumRole::Neither;
             }
-            let expected = if is_small && takes_a_stream(&view, owner.node) {
+            let expected = if is_small && self.sends_batches_to(&view, owner.node) {
                 Expected::Streamed(self.streams.send(owner.node, &request))
             } else {
                 Expected::Called(self.transfers.call(owner.node, &request))
@@ -253,13 +252,6 @@ impl Coordinator {
             drop(entered);
         }));
     }
-}
-
-/// A node that catches up has gaps, and would delay one change after the other.
-pub(in crate::replication) fn takes_a_stream(view: &ClusterView, node: NodeId) -> bool {
-    let standing = view.nodes.get(&node);
-    standing.is_some_and(|it| it.member.features & STREAMS != 0 && it.health == Health::WELL)
-        && view.can(view.me, STREAMS)
 }
 
 impl FanOut {

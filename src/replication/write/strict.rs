@@ -25,7 +25,6 @@ use tokio::time::{Duration, Instant, timeout};
 use super::fan_out::Nodes;
 use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use crate::causality::{Clock, Dot, RowChange, Version};
-use crate::cluster::OUTLOOKS;
 use crate::model::{Delta, Draft, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
@@ -92,8 +91,7 @@ pub(super) enum Gone {
 pub(super) enum Told {
     /// The latest terms under which they were written or seen.
     Terms(Vec<Term>),
-    /// A replica may have forgotten, or runs a program that tells nobody under which term it
-    /// writes.
+    /// A replica may have forgotten, or an owner was removed.
     Forgotten,
     /// Too few have answered.
     TooFew,
@@ -410,7 +408,7 @@ impl Coordinator {
         if !view
             .holders(region)
             .iter()
-            .all(|owner| view.can(*owner, OUTLOOKS))
+            .all(|owner| view.is_member(*owner))
         {
             return Told::Forgotten;
         }

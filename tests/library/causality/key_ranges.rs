@@ -10,7 +10,6 @@ use redynamo::base::rng::Rng;
 use redynamo::causality::expiry::Deadline;
 use redynamo::causality::{Dot, Payload};
 use redynamo::model::{Draft, Fault, RowKey, Ttl};
-use redynamo::replica::{Described, KeyRange, RangeContents};
 
 use super::real::{Machine, REGION, Sync, Told, refused};
 use super::seeds::{Outcome, holds, is_caught};
@@ -165,17 +164,10 @@ fn diverge(seed: u64, skips: bool) -> Outcome {
 /// ones, so that key ranges are cut unevenly and pages end anywhere.
 #[test]
 fn a_pull_brings_whatever_parts_of_collections_are_missing() {
-    holds("parts of collections", 300, |seed| parts(seed, false));
+    holds("parts of collections", 300, parts);
 }
 
-#[test]
-fn a_pull_from_a_program_that_names_no_key_range_brings_them_too() {
-    holds("parts of collections, ends by row", 100, |seed| {
-        parts(seed, true)
-    });
-}
-
-fn parts(seed: u64, by_row: bool) -> Outcome {
+fn parts(seed: u64) -> Outcome {
     let (mut rng, [mine, theirs]) = (Rng::new(seed), [1, 2].map(Machine::new));
     for key in 0..1 + rng.below(4) {
         let key = [b'a' + key as u8];
@@ -195,7 +187,7 @@ fn parts(seed: u64, by_row: bool) -> Outcome {
     }
     let all = live(&theirs);
     let mut sync = Sync::begin(&mine, &theirs).map_err(refused)?;
-    (sync.page, sync.by_row) = (16 << 10, by_row);
+    sync.page = 16 << 10;
     while sync.step(&mine, &theirs).map_err(refused)? {}
     // And back: what one side has seen and does not hold is gone on the other.
     theirs.sync_from(&mine).map_err(refused)?;
@@ -220,49 +212,6 @@ fn add_as_named(draft: &mut Draft, key: &[u8], members: Range<u64>) -> Result<()
         )?;
     }
     Ok(())
-}
-
-/// Commit d12b6ca asks so after a full page, and takes all in front of the row that an answer ends before for compared.
-#[test]
-fn who_asks_out_of_order_and_would_conclude_from_a_row_is_made_to_begin_anew() {
-    let machine = Machine::new(1);
-    machine
-        .run(|draft| add_as_named(draft, b"a", 0..100))
-        .unwrap();
-    let leaf = machine
-        .replica
-        .leaf(&RowKey::head(REGION.db, b"a"))
-        .unwrap();
-    let KeyRange { from, to } = machine.replica.key_range_of_leaf(REGION, leaf);
-    let middle = RowKey::element(
-        &RowKey::head(REGION.db, b"a"),
-        Kind::Set.tag(),
-        &50u64.to_be_bytes(),
-    );
-    let described = |from: &Bytes, to: &Bytes| {
-        let key_range = KeyRange {
-            from: from.clone(),
-            to: to.clone(),
-        };
-        Described {
-            key_range,
-            said: RangeContents::Rows(Vec::new()),
-        }
-    };
-    let (first, second) = (described(&from, &middle), described(&middle, &to));
-    let now = machine.replica.incarnation(REGION);
-    for (asked, page, expected) in [
-        ([first.clone(), second.clone()], 1_000, true),
-        ([second.clone(), first.clone()], 1_000, false),
-        ([second, first], usize::MAX, true),
-    ] {
-        let found = machine
-            .replica
-            .compare(REGION, &asked, page)
-            .unwrap()
-            .by_row(&asked);
-        assert_eq!(found.incarnation == now, expected, "{asked:?}");
-    }
 }
 
 #[test]

@@ -280,8 +280,6 @@ pub struct Sync {
     pub blind: bool,
     /// Wrong when set: now and then a key range that differs is taken for equal.
     pub skips: bool,
-    /// The peer's program names the row that a page ends before, and not in which key range.
-    pub by_row: bool,
     /// What it took.
     pub traffic: Traffic,
 }
@@ -335,7 +333,6 @@ impl Sync {
             page: 1,
             blind: false,
             skips: false,
-            by_row: false,
             traffic: Traffic::default(),
         })
     }
@@ -352,9 +349,6 @@ impl Sync {
                 }
                 if self.skips {
                     found.differing.pop();
-                }
-                if self.by_row {
-                    found = found.by_row(&key_ranges);
                 }
                 self.count(key_ranges, &found);
                 if let Some((Flaw::CutOff, rng)) = &mut self.flaw
@@ -438,7 +432,6 @@ impl Sync {
             region: REGION,
             key_ranges,
             catch_up: false,
-            names_end: true,
         }
         .put(FEATURES, &mut asked);
         Response::Compared(RangeFindings {

@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{GRACE, HeldTerms};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::cluster::TRANSFERS;
 use crate::peer::{Request, Response};
 
 /// How soon a former coordinator is asked again.
@@ -55,16 +54,12 @@ impl HeldTerms {
                 former.entry(node).or_default().push(*partition);
             }
         }
-        let wait = |(node, partitions)| {
-            let tells = view.can(node, TRANSFERS) && view.can(view.me, TRANSFERS);
-            self.await_writes_of(node, tells.then_some(partitions))
-        };
+        let wait = |(node, partitions)| self.await_writes_of(node, partitions);
         join_all(former.into_iter().map(wait)).await;
     }
 
-    /// Without `partitions` the node cannot be asked about them, and any answer will do.
-    async fn await_writes_of(&self, node: NodeId, partitions: Option<Vec<Partition>>) {
-        let request = partitions.map_or(Request::Claim(Vec::new()), Request::Writing);
+    async fn await_writes_of(&self, node: NodeId, partitions: Vec<Partition>) {
+        let request = Request::Writing(partitions);
         let (began, time) = (Instant::now(), self.core.timeout / GRACE);
         while began.elapsed() < LONGEST
             && let Ok(Ok(Response::Terms(busy))) =
