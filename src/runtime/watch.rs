@@ -55,6 +55,8 @@ pub struct DiskNeeds {
     unwritten: u64,
     /// For the next merge.
     merging: u64,
+    /// The store can take no more until that merge is done.
+    is_congested: bool,
 }
 
 impl DiskNeeds {
@@ -70,6 +72,7 @@ impl DiskNeeds {
             least,
             unwritten: usage.memtable_bytes,
             merging: usage.merge_bytes,
+            is_congested: usage.is_congested,
         }
     }
 
@@ -87,7 +90,7 @@ impl DiskNeeds {
     /// restriction is lifted only with some margin, so that it does not flap.
     pub fn intake(&self, free: u64, before: Intake) -> Intake {
         let spare = |given_up: bool| if given_up { self.least / 4 } else { 0 };
-        if free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
+        if self.is_congested || free < self.least / 2 + spare(before == Intake::Nothing) / 2 {
             Intake::Nothing
         } else if free < self.all() + spare(before != Intake::All) {
             Intake::Removals
@@ -109,6 +112,13 @@ impl DiskNeeds {
 
     /// Why less is taken in.
     pub fn complaint(&self, free: u64) -> String {
+        if self.is_congested {
+            return format!(
+                "too many tables wait to be merged, which takes up to {} of the disk, and {} are free",
+                mb(self.merging),
+                mb(free)
+            );
+        }
         let part = if self.least < self.set {
             format!(
                 ", of which an eighth of the disk counts, {}",
@@ -228,6 +238,21 @@ mod tests {
         );
         for before in [All, Removals, Nothing] {
             assert_eq!(none.intake(0, before), All, "no margin, no limit");
+        }
+    }
+
+    #[test]
+    fn a_congested_store_takes_nothing_in_whatever_reserve_is_set() {
+        let usage = StoreUsage {
+            merge_bytes: 90 * MIB,
+            is_congested: true,
+            ..StoreUsage::default()
+        };
+        for set in [0, USUAL_LEAST] {
+            let needs = DiskNeeds::of(set, 1 << 40, &usage);
+            assert_eq!(needs.intake(60 * MIB, Intake::Removals), Intake::Nothing);
+            let said = needs.complaint(60 * MIB);
+            assert!(said.contains("merged, which takes up to 90.0 MB"), "{said}");
         }
     }
 

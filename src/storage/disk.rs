@@ -4,7 +4,7 @@
 //! write ─▶ the WAL: one frame of a segment ─▶ memtable of that segment
 //!                                                │ segment full: sealed, a new one begins
 //!                                                ▼
-//!                            flush thread: rows, sorted ─▶ tables (synced) ─▶ memtable dropped, segment deleted
+//!                            flush thread: segment synced ─▶ rows, sorted ─▶ tables (synced) ─▶ memtable dropped, segment deleted
 //! get, range, visit: memtables, newest first, over the tables
 //! ```
 //!
@@ -12,8 +12,9 @@
 //!   [`Store::sync`] sync the segment beside writes that go on.
 //! - A batch appears in the memtable under one lock, and a reader takes leaves of all memtables and a snapshot of the
 //!   tables under that lock: so it sees a batch whole or not at all. What is flushed meanwhile says the same twice.
-//! - Flushing twice changes nothing, so a crash at any point of it is repaired by doing it again. The tables say how
-//!   far they have come; the segments behind must follow on without a gap, or the store does not open.
+//! - A flush writes one space after the other. Flushing twice changes nothing, so a crash at any point of it is repaired by
+//!   doing it again: that is why the segment is synced first, under any policy. The tables say how far they have come; the
+//!   segments behind must follow on without a gap, or the store does not open.
 //! - Segments that wait are bounded: then a write blocks, and [`Store::is_ready`] says beforehand that it would.
 //! - After a failed append, sync or ingestion the store takes no more writes until reopened, and reads go on.
 
@@ -89,10 +90,25 @@ struct Shared {
 impl DiskStore {
     /// Opens the data directory at `path`, making it if there is none.
     pub fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
+        let mut store = DiskStore::open_without_threads(path, options, boot_id())?;
+        store
+            .spawn("redynamo-carry", Shared::flush_loop)
+            .map_err(OpenError::io(path))?;
+        store
+            .spawn("redynamo-merge", Shared::merge)
+            .map_err(OpenError::io(path))?;
+        Ok(store)
+    }
+
+    fn open_without_threads(
+        path: &Path,
+        options: DiskOptions,
+        boot: u128,
+    ) -> Result<Self, OpenError> {
         let mut dir = DataDir::open(path)?;
         let tables = Tables::open(&dir, &options)?;
         let blobs = BlobFiles::open(dir.make_blobs()?).map_err(OpenError::io(path))?;
-        let (wal, recovered) = open_wal(&mut dir, &tables)?;
+        let (wal, recovered) = open_wal(&mut dir, &tables, boot)?;
         let fingerprint = dir.fingerprint()?;
         let sealed = recovered.sealed.into_iter().map(Arc::new).collect();
         let shared = Arc::new(Shared {
@@ -116,20 +132,13 @@ impl DiskStore {
             room: Condvar::new(),
         });
         shared.note_room();
-        let mut store = DiskStore {
+        Ok(DiskStore {
             shared,
             blobs: Arc::new(blobs),
             threads: Vec::new(),
             fingerprint,
             dir,
-        };
-        store
-            .spawn("redynamo-carry", Shared::flush_loop)
-            .map_err(OpenError::io(path))?;
-        store
-            .spawn("redynamo-merge", Shared::merge)
-            .map_err(OpenError::io(path))?;
-        Ok(store)
+        })
     }
 
     fn make_durable(&self, durability: Durability) -> Result<(), StoreError> {
@@ -293,6 +302,8 @@ impl Store for DiskStore {
             // Rows share the memory of their frames.
             memtable_bytes: wal_bytes,
             flushes_pending: rows.sealed.len() as u64,
+            // A failed store merges nothing, whatever room there is, until it is opened again.
+            is_congested: tables.is_congested && self.shared.alive().is_ok(),
             ..tables
         }
     }
@@ -473,7 +484,7 @@ impl Shared {
                 return None;
             }
             let oldest = self.rows.read().sealed.first().cloned();
-            if oldest.is_some() && !self.tables.behind(self.room()) {
+            if oldest.is_some() && !self.tables.behind() {
                 return Some(oldest);
             }
             match self.wal.try_writer().map(|writer| writer.has_spare()) {
@@ -487,6 +498,9 @@ impl Shared {
     fn flush_one(&self, oldest: Option<&Sealed>) -> Result<(), String> {
         self.wal.prepare().map_err(|e| e.to_string())?;
         let Some(oldest) = oldest else { return Ok(()) };
+        self.wal
+            .sync_through(oldest.marker)
+            .map_err(|e| format!("the journal cannot be synced: {e}"))?;
         self.tables.ingest(&oldest.memtable, oldest.marker)?;
         // Freed here, not under the lock.
         let gone = self.rows.write().sealed.remove(0);
@@ -531,22 +545,9 @@ impl Shared {
 
     fn tidy(&self) -> Result<(), String> {
         self.note_room();
-        let (room, stop) = (|| self.room(), || *self.stopping.lock());
-        let merged = self.tables.merge(&room, &stop)?;
-        for space in Space::ALL {
-            let busy = self.sealed_at.lock().elapsed() < QUIET;
-            let mut goes_on =
-                self.tables.is_moving(space) || self.tables.is_stale(space, 0, room(), busy);
-            while goes_on && !stop() && self.tables.move_rows(space, room())? {
-                self.tables.merge(&room, &stop)?;
-                goes_on = self.tables.is_moving(space);
-            }
-        }
-        if merged || self.tables.has_files_to_let_go() {
-            self.tables.let_go()
-        } else {
-            Ok(())
-        }
+        let busy = || self.sealed_at.lock().elapsed() < QUIET;
+        self.tables
+            .tidy(&|| self.room(), &|| *self.stopping.lock(), &busy)
     }
 
     /// What was removed is gone from the disk only when the tables know of it. On an idle node the segment that says so would
@@ -627,9 +628,8 @@ impl Shared {
 }
 
 /// Makes the write-ahead log of a fresh directory, or reads the one that is there.
-fn open_wal(dir: &mut DataDir, tables: &Tables) -> Result<(Wal, Recovered), OpenError> {
+fn open_wal(dir: &mut DataDir, tables: &Tables, boot: u128) -> Result<(Wal, Recovered), OpenError> {
     let place = dir.wal();
-    let boot = boot_id();
     let recovered = if dir.is_fresh() {
         dir.make_wal()?;
         Recovered::none()
@@ -653,5 +653,7 @@ fn open_wal(dir: &mut DataDir, tables: &Tables) -> Result<(Wal, Recovered), Open
     Ok((begun, recovered))
 }
 
+#[cfg(test)]
+mod crashes;
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,7 @@ pub struct DiskOptions {
     pub segments_waiting: usize,
     /// Size of a table, in bytes. Segments and tables are smaller where there is little room.
     pub table_bytes: u64,
-    /// Compress older levels with lz4. Fixed when the directory is made.
+    /// Compress tables with lz4. Fixed when the directory is made.
     pub compress: bool,
 }
 

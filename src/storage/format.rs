@@ -437,7 +437,12 @@ fn machine_id() -> Vec<u8> {
 }
 
 /// Puts `content` under `name` in `dir`, atomically and synced.
-fn replace_file(dir: &Path, temporary: &str, name: &str, content: &[u8]) -> io::Result<()> {
+pub(super) fn replace_file(
+    dir: &Path,
+    temporary: &str,
+    name: &str,
+    content: &[u8],
+) -> io::Result<()> {
     let new = dir.join(temporary);
     write_synced(&new, content)?;
     fs::rename(&new, dir.join(name))?;

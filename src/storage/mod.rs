@@ -199,8 +199,10 @@ pub struct StoreUsage {
     pub flushes_pending: u64,
     /// Sorted files on disk.
     pub tables: u64,
-    /// Room that the next merge of tables will take until it deletes what it has merged.
+    /// Room that the next merge of tables, or a move of rows, will take until it deletes what it has rewritten.
     pub merge_bytes: u64,
+    /// So many tables wait for room to be merged that writes would soon have to wait too: take in no more.
+    pub is_congested: bool,
     /// Compactions running now.
     pub compactions_running: u64,
     /// Compactions done since opening.

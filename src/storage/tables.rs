@@ -2,24 +2,22 @@
 //!
 //! One database, a keyspace per [`Space`], and a second one for those that hold much, into which rows are moved to make
 //! room: see [`moving`]. Rows come in sorted bulk, a segment of the write-ahead log at a time, and past fjall's own journal and
-//! memtables. What was made sure of in its 3.1 (with lsm-tree 3.1):
+//! memtables. fjall has no workers here, since they would merge whatever room that takes: see [`merging`].
 //!
-//! - when an ingestion is finished its table and the list of tables are synced; the directory of the tables is not, so
-//!   [`Tables::ingest`] does that;
-//! - an ingested table has one sequence number, higher than all before, and appears to readers at once;
-//! - nothing slows an ingestion down when compaction falls behind: [`Tables::behind`] is for the caller to look at;
-//! - an ingestion asks a worker for a step of compaction, whatever room that takes; so there are no workers, and
-//!   [`Tables::merge`] takes the steps for which there is room. Only fjall's memtables would need one;
-//! - tables that were merged or dropped stay on disk as long as a list of tables that names them is remembered; a list is
-//!   forgotten when a later one is older than every snapshot, which is looked at when something is ingested: so
-//!   [`Tables::let_go`] ingests a row, and does so again when the readers that were in its way have ended;
-//! - unsorted rows, and keys over 65,535 bytes, panic inside it: rows come from a memtable, which sorts, and were checked;
-//! - it makes an empty database where files are missing: a directory that was finished must have them all;
-//! - what a failed compaction has written stays on disk until the database is opened again.
+//! This rests on details of fjall and lsm-tree, some of them hidden from their documentation. Both versions are therefore
+//! pinned, and `tables/assumptions.rs` has a test for each detail. What they sync, and in which order, is tested in `disk/crashes`.
 
+#[cfg(test)]
+mod assumptions;
+mod compression;
+mod manifest;
+mod merging;
 mod moving;
+mod stale;
+#[cfg(test)]
+pub(super) mod tests;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,17 +26,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use ::fjall::compaction::Leveled;
-use ::fjall::config::CompressionPolicy;
-use ::fjall::{
-    AbstractTree, CompressionType, Database, Error, Keyspace, KeyspaceCreateOptions, Readable,
-    Snapshot,
-};
+use ::fjall::{AbstractTree, Database, Error, Keyspace, KeyspaceCreateOptions, Readable, Snapshot};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 use self::moving::Cuts;
+use self::stale::Stale;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
@@ -47,13 +41,7 @@ use super::wal::Marker;
 use super::{MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage};
 use crate::base::codec::Reader;
 
-/// Runs of unmerged tables at which rows should come no faster than compaction merges them.
-const RUNS_BEHIND: usize = 24;
-
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
-
-/// Unmerged tables of a tree from which on they are merged.
-const UNMERGED: u8 = 8;
 
 /// The sorted tables of all spaces, in one fjall database.
 pub(super) struct Tables {
@@ -66,16 +54,16 @@ pub(super) struct Tables {
     cuts: RwLock<Arc<Cuts>>,
     /// Held while tables are written: a move takes the rows as they are.
     writing: Mutex<()>,
-    /// Set when a move has failed: the disk may say already what `cuts` does not, so that nothing goes into tables before the
-    /// store has been opened again.
-    adrift: AtomicBool,
+    /// Why a change of the tables has failed. The disk may then be ahead of what is known here, and the next change would write
+    /// over the list of tables that is in force. So there is none before the store has been opened again.
+    failure: OnceLock<String>,
+    /// The spaces whose tables need merging and cannot be merged.
+    stalled: [AtomicBool; Space::ALL.len()],
     /// Set while tables that were merged or dropped are kept for a reader.
     kept_for_readers: AtomicBool,
-    /// Bytes of rows in tables that later ones have replaced or removed, by space: an estimate.
-    stale: [AtomicU64; Space::ALL.len()],
-    /// Sizes of a table: at most, and at least. Merging two levels looks at 50 tables of its size: much larger ones would never
-    /// be merged.
-    table_bytes: (u64, u64),
+    stale: [Mutex<Stale>; Space::ALL.len()],
+    /// Size of a table where there is much room.
+    table_bytes: u64,
     compress: bool,
     steps: Steps,
 }
@@ -154,8 +142,17 @@ impl Tables {
     pub fn open(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
         if !dir.is_fresh() {
             check_files(dir)?;
+            manifest::prepare(dir)?;
         }
-        guarded(dir, || open_database(dir, options))
+        guarded(dir, || {
+            let tables = open_database(dir, options)?;
+            if !tables.all_trees().any(compression::is_outdated) {
+                return Ok(tables);
+            }
+            drop(tables);
+            compression::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
+            open_database(dir, options)
+        })
     }
 
     /// One row.
@@ -202,23 +199,24 @@ impl Tables {
     /// Idempotent.
     pub fn ingest(&self, memtable: &Memtable, marker: Marker) -> Result<(), String> {
         let _alone = self.writing.lock();
-        if self.adrift.load(Ordering::Relaxed) {
-            return Err("moving rows has failed".into());
-        }
-        catch_unwind(AssertUnwindSafe(|| {
+        self.change(|| {
             for space in [Space::Pages, Space::Data, Space::Hints, Space::Node] {
-                let replaced =
-                    self.replaced_by(space, memtable.range(space, b"", b""), memtable.rows(space));
-                self.stale[space as usize].fetch_add(replaced, Ordering::Relaxed);
                 if memtable.rows(space) > 0 {
-                    self.ingest_space(space, memtable, None)
-                        .map_err(|e| reason(&e))?;
+                    self.count_stale(space, memtable, || self.ingest_space(space, memtable, None))?;
                 }
             }
             self.ingest_space(Space::Clocks, memtable, Some(marker))
-                .map_err(|e| reason(&e))
-        }))
-        .unwrap_or_else(|_| Err("writing tables panicked".into()))
+        })
+    }
+
+    /// Runs what changes tables, unless a change has failed. Says an error or a panic of fjall's as a text.
+    fn change<T>(&self, step: impl FnOnce() -> ::fjall::Result<T>) -> Result<T, String> {
+        if let Some(failure) = self.failure.get() {
+            return Err(failure.clone());
+        }
+        catch_unwind(AssertUnwindSafe(step))
+            .unwrap_or_else(|_| Err(Error::Io(io::Error::other("it panicked"))))
+            .map_err(|error| self.failure.get_or_init(|| reason(&error)).clone())
     }
 
     /// How far the tables have come.
@@ -235,93 +233,11 @@ impl Tables {
     /// all that knows of some rows.
     pub fn confirm(&self) -> Result<(), String> {
         let nothing = (Bound::Included(&b""[..]), Bound::Included(&b""[..]));
-        guarded_step(|| {
+        self.change(|| {
             Ok(self
                 .all_trees()
                 .try_for_each(|tree| tree.tree.drop_range::<&[u8], _>(nothing))?)
         })
-    }
-
-    /// Whether merging is so far behind that more rows would make reading slow. Where there is no room for it, waiting would
-    /// not help.
-    pub fn behind(&self, room: Room) -> bool {
-        self.all_trees().any(|tree| {
-            tree.tree.l0_run_count() >= RUNS_BEHIND && self.room_to_merge(tree, room) <= room.free
-        })
-    }
-
-    /// Whether every tree has too few unmerged tables for a merge.
-    #[cfg(test)]
-    pub fn are_merged(&self) -> bool {
-        self.all_trees()
-            .all(|tree| tree.tree.l0_run_count() < UNMERGED.into())
-    }
-
-    /// Merges tables until that is not needed anywhere, there is no room for it, or `stop` says so. Beside everything else.
-    /// Says whether anything was done.
-    pub fn merge(&self, room: &dyn Fn() -> Room, stop: &dyn Fn() -> bool) -> Result<bool, String> {
-        guarded_step(|| {
-            let mut any = false;
-            for space in Space::ALL {
-                for tree in self.trees_of(space) {
-                    any |= self.merge_tree(space, tree, room, stop)?;
-                }
-            }
-            Ok(any)
-        })
-    }
-
-    fn merge_tree(
-        &self,
-        space: Space,
-        tree: &Keyspace,
-        room: &dyn Fn() -> Room,
-        stop: &dyn Fn() -> bool,
-    ) -> ::fjall::Result<bool> {
-        let mut any = false;
-        // What a step did shows in the number of the list of tables.
-        while !stop() && self.room_to_merge(tree, room()) <= room().free {
-            let leveled = leveled(self.table_size(room()));
-            let (before, bytes) = (tree.tree.current_version().id(), tree.disk_space());
-            let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-            let merged = self.steps.take(|| {
-                tree.tree.compact(leveled, unseen)?;
-                Ok::<_, Error>(tree.tree.current_version().id() != before)
-            })?;
-            if !merged {
-                break;
-            }
-            any = true;
-            if room().is_short() {
-                let _alone = self.writing.lock();
-                self.forget_lists()?;
-            }
-            let less = bytes.saturating_sub(tree.disk_space());
-            let stale = &self.stale[space as usize];
-            stale.store(
-                stale.load(Ordering::Relaxed).saturating_sub(less),
-                Ordering::Relaxed,
-            );
-        }
-        Ok(any)
-    }
-
-    /// What the next merge may write before it deletes anything: all tables that were not merged yet, what they are merged
-    /// with, and below that a dozen tables.
-    fn room_to_merge(&self, tree: &Keyspace, room: Room) -> u64 {
-        let version = tree.tree.current_version();
-        let mut levels = version.iter_levels().map(|level| level.size());
-        let unmerged = levels.next().unwrap_or_default();
-        let (first, all) = levels.fold((0, unmerged), |(first, all), bytes| {
-            (if first == 0 { bytes } else { first }, all + bytes)
-        });
-        let table = self.table_size(room);
-        (unmerged + first.min(table * u64::from(UNMERGED) * 2) + 12 * table).min(all)
-    }
-
-    fn table_size(&self, room: Room) -> u64 {
-        let (most, least) = self.table_bytes;
-        room.part().min(most).max(least)
     }
 
     /// The tables' part of the store's usage.
@@ -332,9 +248,10 @@ impl Tables {
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
             merge_bytes: self
                 .all_trees()
-                .map(|tree| self.room_to_merge(tree, room))
+                .map(|tree| self.room_to_merge(tree, room).max(moving::overlap(tree)))
                 .max()
                 .unwrap_or_default(),
+            is_congested: self.is_congested(),
             compactions_running: steps(&self.steps.running),
             compactions_done: steps(&self.steps.done),
             compaction_micros: steps(&self.steps.micros),
@@ -409,6 +326,7 @@ fn ingest(
     if rows.peek().is_none() && reserved.is_none() {
         return Ok(());
     }
+    manifest::check_runs(tree)?;
     let mut ingestion = tree.start_ingestion()?;
     for row in rows {
         if row.key() > &RESERVED_KEY[..]
@@ -424,15 +342,7 @@ fn ingest(
     if let Some(reserved) = reserved {
         ingestion.write(RESERVED_KEY.as_slice(), reserved)?;
     }
-    ingestion.finish()?;
-    Ok(File::open(tree.path().join("tables"))?.sync_all()?)
-}
-
-/// Says an error or a panic of fjall's as a text.
-fn guarded_step<T>(step: impl FnOnce() -> ::fjall::Result<T>) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(step))
-        .unwrap_or_else(|_| Err(Error::Io(io::Error::other("it panicked"))))
-        .map_err(|error| reason(&error))
+    ingestion.finish()
 }
 
 fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenError> {
@@ -470,22 +380,15 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         compress: options.compress,
         cuts: RwLock::default(),
         writing: Mutex::default(),
-        adrift: AtomicBool::default(),
+        failure: OnceLock::new(),
+        stalled: Default::default(),
         kept_for_readers: AtomicBool::default(),
         stale: Default::default(),
-        table_bytes: (options.table_bytes, 0),
+        table_bytes: options.table_bytes,
         steps: Steps::default(),
     };
+    manifest::sync_names(&tables.trees[0]).map_err(OpenError::io(dir.path()))?;
     tables.take_up_moving().map_err(failed)?;
-    let largest = tables
-        .all_trees()
-        .map(moving::largest_table)
-        .max()
-        .unwrap_or_default();
-    let tables = Tables {
-        table_bytes: (options.table_bytes, largest / 40),
-        ..tables
-    };
     Ok(tables)
 }
 
@@ -499,26 +402,8 @@ fn most_open_tables() -> usize {
 
 /// Filters stay at fjall's default on all levels (point reads of absent rows are common: every write reads first).
 fn keyspace_options(compress: bool) -> KeyspaceCreateOptions {
-    let compression = if compress {
-        // The upper levels are rewritten often and read most.
-        CompressionPolicy::new([
-            CompressionType::None,
-            CompressionType::None,
-            CompressionType::Lz4,
-        ])
-    } else {
-        CompressionPolicy::disabled()
-    };
     // How it is merged is said anew for each step.
-    KeyspaceCreateOptions::default().data_block_compression_policy(compression)
-}
-
-fn leveled(table_bytes: u64) -> Arc<Leveled> {
-    Arc::new(
-        Leveled::default()
-            .with_l0_threshold(UNMERGED)
-            .with_table_target_size(table_bytes),
-    )
+    KeyspaceCreateOptions::default().data_block_compression_policy(compression::policy(compress))
 }
 
 fn encode_marker(Marker { segment, sequence }: Marker) -> Vec<u8> {

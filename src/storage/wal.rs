@@ -59,8 +59,9 @@ pub(super) struct Wal {
     dir: PathBuf,
     boot: u128,
     writer: Mutex<Writer>,
-    /// Held while files are synced: a second sync must wait for the files that the first one took.
-    syncing: Mutex<()>,
+    /// Held while files are synced: a second sync must wait for the files that the first one took. True once a sync has
+    /// failed, since a later one would succeed without what that one lost.
+    sync_failed: Mutex<bool>,
     synced: AtomicU64,
     /// The writer's length, for readers that must not wait for an append.
     len: AtomicU64,
@@ -73,8 +74,8 @@ pub(super) struct Writer {
     sequence: u64,
     next_number: u64,
     spare: Option<Segment>,
-    /// Full segments that no sync has covered yet.
-    unsynced: Vec<Arc<File>>,
+    /// Full segments that no sync has covered yet, oldest first.
+    unsynced: Vec<Segment>,
     block: BytesMut,
 }
 
@@ -119,7 +120,7 @@ impl Wal {
             dir,
             boot,
             writer,
-            syncing: Mutex::new(()),
+            sync_failed: Mutex::new(false),
             synced,
             len,
         })
@@ -174,15 +175,13 @@ impl Wal {
         };
         let full = std::mem::replace(&mut writer.segment, next);
         let bytes = std::mem::replace(&mut writer.len, HEADER_BYTES as u64);
-        writer.unsynced.push(full.file);
+        let marker = Marker {
+            segment: full.number,
+            sequence: writer.sequence,
+        };
+        writer.unsynced.push(full);
         self.len.store(writer.len, Ordering::Relaxed);
-        Ok((
-            Marker {
-                segment: full.number,
-                sequence: writer.sequence,
-            },
-            bytes,
-        ))
+        Ok((marker, bytes))
     }
 
     /// Makes a spare segment if there is none.
@@ -208,23 +207,43 @@ impl Wal {
 
     /// Makes everything appended before the call survive the machine.
     pub fn sync(&self) -> io::Result<()> {
-        let _one_at_a_time = self.syncing.lock();
-        let (full, file, upto) = {
-            let mut writer = self.writer.lock();
-            (
-                std::mem::take(&mut writer.unsynced),
-                writer.segment.file.clone(),
-                writer.sequence,
-            )
-        };
-        if upto > self.synced.load(Ordering::Acquire) {
-            let began = Instant::now();
-            full.iter().try_for_each(|file| file.sync_data())?;
-            file.sync_data()?;
+        let mut failed = self.sync_failed.lock();
+        let mut writer = self.writer.lock();
+        let mut files: Vec<_> = writer.unsynced.drain(..).map(|full| full.file).collect();
+        files.push(writer.segment.file.clone());
+        let (upto, began) = (writer.sequence, Instant::now());
+        drop(writer);
+        if self.sync_files(&mut failed, &files, upto)? {
             metrics::SYNC_DURATION.note(0, began.elapsed());
-            self.synced.store(upto, Ordering::Release);
         }
         Ok(())
+    }
+
+    /// Makes the full segments up to `marker` survive the machine, and closes them.
+    pub fn sync_through(&self, marker: Marker) -> io::Result<()> {
+        let mut failed = self.sync_failed.lock();
+        let mut writer = self.writer.lock();
+        let covered = |full: &mut Segment| full.number <= marker.segment;
+        let segments = writer.unsynced.extract_if(.., covered);
+        let files: Vec<_> = segments.map(|full| full.file).collect();
+        drop(writer);
+        self.sync_files(&mut failed, &files, marker.sequence)
+            .map(drop)
+    }
+
+    /// Syncs the files that hold the frames up to `upto`. Says whether that was needed.
+    fn sync_files(&self, failed: &mut bool, files: &[Arc<File>], upto: u64) -> io::Result<bool> {
+        if upto <= self.synced.load(Ordering::Acquire) {
+            return Ok(false);
+        }
+        if *failed {
+            return Err(io::Error::other("an earlier sync has failed"));
+        }
+        let done = files.iter().try_for_each(|file| file.sync_data());
+        *failed = done.is_err();
+        done?;
+        self.synced.store(upto, Ordering::Release);
+        Ok(true)
     }
 
     /// Counts a staged file towards the segment that is being written.

@@ -387,6 +387,39 @@ fn after_a_failed_append_or_sync_writes_fail_and_reads_go_on_until_reopened() {
 }
 
 #[test]
+fn a_segment_that_cannot_be_synced_is_not_flushed_and_not_at_a_second_attempt() {
+    let tmp = tempfile::tempdir().unwrap();
+    let store = DiskStore::open_without_threads(tmp.path(), SMALL, 1).unwrap();
+    put(&store, Space::Data, "first", &"v".repeat(2_000));
+    let full = File::options().write(true).open("/dev/full").unwrap();
+    store.shared.wal.writer().break_with(full);
+    put(&store, Space::Data, "second", "v");
+    let oldest = store.shared.rows.read().sealed[0].clone();
+    for _ in 0..2 {
+        let error = store.shared.flush_one(Some(&oldest)).unwrap_err();
+        assert!(error.starts_with("the journal cannot be synced"), "{error}");
+    }
+    assert!(store.sync().is_err());
+    assert_eq!(store.usage().tables, 0);
+}
+
+#[test]
+fn flushed_segments_are_closed_though_nothing_asks_for_a_sync() {
+    let tmp = tempfile::tempdir().unwrap();
+    let store = open(tmp.path()).unwrap();
+    (0..6).for_each(|_| put(&store, Space::Data, "k", &"v".repeat(2_000)));
+    flushed(&store);
+    let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let files = descriptors.filter_map(|fd| fs::read_link(fd.path()).ok());
+    let wal = tmp.path().canonicalize().unwrap().join("journal");
+    let held: Vec<_> = files.filter(|file| file.parent() == Some(&wal)).collect();
+    assert!(
+        matches!(held.len(), 1 | 2),
+        "the active one and a spare: {held:?}"
+    );
+}
+
+#[test]
 fn a_directory_is_held_by_one_store_at_a_time() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! A step writes the next few rows into the other tree, says durably that the cut is behind them,
-//! and drops the tables that lie before it. It takes as much room as those few rows, and a table.
-//! When the last row has been moved the trees change roles. Concurrent reads and writes go by the
+//! and drops the tables that lie before it. Until then the moved rows of the tables across the cut are
+//! there twice: that [`overlap`] is all the room that a move takes. When the last row has been moved the trees change roles. Concurrent reads and writes go by the
 //! cut.
 //!
 //! A step that was interrupted before the cut was written has left rows behind the cut in the other tree. They are dropped
@@ -23,21 +23,17 @@ use std::sync::atomic::Ordering;
 use ::fjall::{AbstractTree, Error, Keyspace, Readable};
 use bytes::Bytes;
 
-use super::super::memtable::{Row, Rows};
 use super::super::room::Room;
+use super::stale::Stale;
 use super::{
-    Marker, RESERVED_KEY, Space, Tables, encode_marker, guarded_step, ingest, keyspace_options,
+    Marker, RESERVED_KEY, Space, Tables, encode_marker, ingest, keyspace_options, manifest,
 };
 use crate::base::codec::{Reader, put_bytes};
 
 /// Most bytes that one step moves: writers wait for as long as that takes.
 const STEP_BYTES: u64 = 16 << 20;
 /// With less room than this nothing is moved.
-const LEAST_ROOM: u64 = 1 << 20;
-/// Stale bytes that are not worth a move, whatever their part.
-const WORTHLESS: u64 = 1 << 20;
-/// Of a memtable's rows so many are looked up at least, and of many every so-manieth, to estimate how much they make stale.
-const SAMPLES: (usize, usize) = (64, 16);
+pub(super) const LEAST_ROOM: u64 = 1 << 20;
 
 /// Where the rows of all spaces lie.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,7 +52,7 @@ struct Cut {
 type Part<'a> = (usize, &'a [u8], &'a [u8]);
 
 /// The name of a space's second tree; none of a space that is small.
-fn second_name(space: Space) -> Option<&'static str> {
+pub(super) fn second_name(space: Space) -> Option<&'static str> {
     match space {
         Space::Data => Some("data-2"),
         Space::Hints => Some("hints-2"),
@@ -65,14 +61,16 @@ fn second_name(space: Space) -> Option<&'static str> {
     }
 }
 
-/// The size of the largest table.
-pub(super) fn largest_table(tree: &Keyspace) -> u64 {
-    tree.tree
-        .current_version()
-        .iter_tables()
-        .map(|table| table.metadata.file_size)
-        .max()
-        .unwrap_or_default()
+/// The most room that moving a tree's rows takes: the cut lies in one table of each run. Removals are not moved.
+pub(super) fn overlap(tree: &Keyspace) -> u64 {
+    let version = tree.tree.current_version();
+    let runs = version.iter_levels().flat_map(|level| level.iter());
+    runs.filter_map(|run| {
+        let tables = run.iter().map(|table| &table.metadata);
+        let with_rows = tables.filter(|table| table.tombstone_count < table.item_count);
+        with_rows.map(|table| table.file_size).max()
+    })
+    .sum()
 }
 
 impl Cuts {
@@ -168,8 +166,7 @@ impl Tables {
                 None if *cut != Cut::default() => return Err(damaged()),
                 None => {}
             }
-            let removed: u64 = self.trees_of(space).map(removed_bytes).sum();
-            self.stale[space as usize].store(removed, Ordering::Relaxed);
+            *self.stale[space as usize].lock() = Stale::of(self.trees_of(space));
         }
         Ok(())
     }
@@ -177,48 +174,17 @@ impl Tables {
     fn open_second(&self, space: Space, name: &str) -> Result<(), Error> {
         if self.seconds[space as usize].get().is_none() {
             let tree = self.db.keyspace(name, || keyspace_options(self.compress))?;
+            manifest::sync_names(&tree)?;
             let _ = self.seconds[space as usize].set(tree);
         }
         Ok(())
     }
 
-    /// Bytes in tables that so many rows replace or remove, estimated from some of them.
-    pub fn replaced_by(&self, space: Space, rows: Rows, count: usize) -> u64 {
-        let every = (count / SAMPLES.0).clamp(1, SAMPLES.1);
-        let replaced = |row: Row| {
-            let cuts = self.cuts.read();
-            let size = self
-                .tree(space, cuts.tree_of(space, row.key()))
-                .size_of(row.key());
-            size.ok()
-                .flatten()
-                .map_or(0, |size| u64::from(size) + row.key().len() as u64)
-        };
-        rows.step_by(every)
-            .map(replaced)
-            .sum::<u64>()
-            .saturating_mul(every as u64)
-    }
-
-    /// Whether so much is stale, `more` included, that moving rows is worth its while: the less room there is, the sooner. In a
-    /// store that is busy merging has a part in it as well.
-    pub fn is_stale(&self, space: Space, more: u64, room: Room, busy: bool) -> bool {
-        if second_name(space).is_none() {
-            return false;
-        }
-        let all: u64 = self.trees_of(space).map(Keyspace::disk_space).sum();
-        let stale = self.stale[space as usize]
-            .load(Ordering::Relaxed)
-            .saturating_add(more);
-        // Merging gets rid of most of it by itself, and a move writes all that is left: much stale is no trouble where there is room.
-        let enough = all.min(room.free) / 4 * 3;
-        let enough = if busy { enough } else { enough / 6 };
-        stale
-            > enough.max(if room.is_short() {
-                WORTHLESS / 4
-            } else {
-                WORTHLESS
-            })
+    /// Whether a move can be expected to end. One that cannot would use up the room that deletions need, and free none.
+    pub(super) fn has_room_to_move(&self, space: Space, room: Room) -> bool {
+        let overlap: u64 = self.trees_of(space).map(overlap).sum();
+        let needed = (overlap as f64 * self.live_share(space)) as u64;
+        needed.saturating_add(LEAST_ROOM) <= room.free
     }
 
     /// Whether rows of a space are being moved.
@@ -229,12 +195,10 @@ impl Tables {
     /// Moves the next rows of a space. Says whether anything was done: without room nothing is.
     pub fn move_rows(&self, space: Space, room: Room) -> Result<bool, String> {
         let _alone = self.writing.lock();
-        let done = guarded_step(|| self.steps.take(|| self.move_some(space, room.free)));
-        self.adrift.fetch_or(done.is_err(), Ordering::Relaxed);
-        done
+        self.change(|| self.steps.take(|| self.move_some(space, room)))
     }
 
-    fn move_some(&self, space: Space, free: u64) -> Result<bool, Error> {
+    fn move_some(&self, space: Space, Room { free, size }: Room) -> Result<bool, Error> {
         let Some(name) = second_name(space) else {
             return Ok(false);
         };
@@ -242,7 +206,8 @@ impl Tables {
         let mut cuts = Cuts::clone(&self.cuts.read());
         let cut = cuts.0[space as usize].clone();
         let (from, into) = (self.tree(space, cut.from), self.tree(space, cut.other()));
-        let most = STEP_BYTES.min(free / 8);
+        // The tables of this move are the overlap of the next.
+        let most = STEP_BYTES.min(free / 8).min(size / 64);
         let mut bytes = 0;
         let mut rows = Vec::new();
         let mut left = self
@@ -264,18 +229,18 @@ impl Tables {
             return Ok(false);
         }
         if cut.until.is_empty() {
-            self.stale[space as usize].store(0, Ordering::Relaxed);
+            self.stale[space as usize].lock().clear();
             if into.table_count() > 0 {
                 // What was stale when rows were moved out of it must not come back.
                 drop_tables(into, Bound::Unbounded, Bound::Unbounded)?;
             }
         }
         if !rows.is_empty() {
+            manifest::check_runs(into)?;
             let mut ingestion = into.start_ingestion()?;
             rows.into_iter()
                 .try_for_each(|(key, value)| ingestion.write(key, value))?;
             ingestion.finish()?;
-            std::fs::File::open(into.path().join("tables"))?.sync_all()?;
         }
         let moved = next.clone().map_or(Bound::Unbounded, Bound::Excluded);
         cuts.0[space as usize] = match next {
@@ -295,7 +260,7 @@ impl Tables {
     /// Deletes table files that no reader uses any more.
     pub fn let_go(&self) -> Result<(), String> {
         let _alone = self.writing.lock();
-        guarded_step(|| self.forget_lists())
+        self.change(|| self.forget_lists())
     }
 
     /// Whether files were kept for readers that have ended since. On a full disk no later merge would come to delete them.
@@ -304,6 +269,8 @@ impl Tables {
             && self.db.supervisor.snapshot_tracker.open_snapshots() == 0
     }
 
+    /// Tables stay on disk while a list that names them is remembered. A list is forgotten once a later one is older than every
+    /// snapshot, which fjall checks only when something is ingested: so this ingests the cuts.
     pub(super) fn forget_lists(&self) -> Result<(), Error> {
         let cuts = self.cuts.read().clone();
         self.write_cuts(&cuts)?;
@@ -323,11 +290,12 @@ impl Tables {
     }
 
     fn write_cuts(&self, cuts: &Cuts) -> Result<(), Error> {
-        ingest(
-            self.tree(Space::Node, 0),
-            std::iter::empty(),
-            Some(cuts.encoded()),
-        )
+        let tree = self.tree(Space::Node, 0);
+        // Each call adds a run, and a long merge of another tree may make any number of calls.
+        if tree.tree.l0_run_count() >= super::merging::RUNS_BEHIND {
+            tree.major_compact()?;
+        }
+        ingest(tree, std::iter::empty(), Some(cuts.encoded()))
     }
 }
 
@@ -338,84 +306,15 @@ fn drop_tables(tree: &Keyspace, from: Bound<&Bytes>, to: Bound<&Bytes>) -> Resul
         .drop_range::<&[u8], _>((from.map(|key| &key[..]), to.map(|key| &key[..])))?)
 }
 
-/// About how many bytes the removals in a tree's tables stand for.
-fn removed_bytes(tree: &Keyspace) -> u64 {
-    let version = tree.tree.current_version();
-    let tables = || version.iter_tables().map(|table| &table.metadata);
-    let removals: u64 = tables().map(|table| table.tombstone_count).sum();
-    let rows = tables()
-        .map(|table| table.item_count)
-        .sum::<u64>()
-        .saturating_sub(removals);
-    tree.disk_space() / rows.max(1) * removals.min(rows)
-}
-
-#[cfg(test)]
-#[path = "kill_tests.rs"]
-mod kills;
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::path::Path;
 
     use proptest::prelude::*;
 
-    use super::super::super::disk_options::DiskOptions;
-    use super::super::super::format::DataDir;
-    use super::super::super::memtable::Memtable;
+    use super::super::tests::{LITTLE, all, memtable, open};
     use super::*;
     use crate::base::rng::Rng;
-
-    /// Room for steps of 128 KB.
-    pub const LITTLE: Room = Room {
-        free: LEAST_ROOM,
-        size: 1 << 30,
-    };
-
-    pub fn open(path: &Path) -> (DataDir, Tables) {
-        let mut dir = DataDir::open(path).unwrap();
-        let tables = Tables::open(
-            &dir,
-            &DiskOptions {
-                cache_bytes: 1 << 20,
-                ..DiskOptions::default()
-            },
-        )
-        .unwrap();
-        dir.finish().unwrap();
-        (dir, tables)
-    }
-
-    pub fn memtable(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Memtable {
-        let mut memtable = Memtable::default();
-        for (key, value) in rows {
-            let bytes = [key.clone(), value.clone().unwrap_or_default()].concat();
-            memtable.put(
-                Space::Data,
-                Row::new(bytes.into(), key.len() as u16, value.is_none()),
-            );
-        }
-        memtable
-    }
-
-    pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        let moment = tables.snapshot();
-        let rows: Vec<_> = tables
-            .rows(&moment, Space::Data, b"", b"")
-            .map(Result::unwrap)
-            .collect();
-        let mut back: Vec<_> = tables
-            .rows(&moment, Space::Data, b"", b"")
-            .rev()
-            .map(Result::unwrap)
-            .collect();
-        back.reverse();
-        assert_eq!(rows, back);
-        rows.into_iter()
-            .map(|(key, value)| (key.to_vec(), value.to_vec()))
-            .collect()
-    }
 
     #[test]
     fn rows_are_the_same_whatever_is_moved_written_merged_and_opened_again_meanwhile() {

@@ -1,0 +1,328 @@
+//! The real store under power cuts, kills, full disks and failing calls, driven by a seed.
+//!
+//! fjall uses the file system directly, so nothing can be put between the two. Instead a child process runs a [`workload`]
+//! below strace, which records its system calls and makes some of them fail ([`trace`]). The record is played into a
+//! [`model`] of a disk, which knows what has been synced. After a call the power is cut: the model writes out one of the
+//! directories that could be left, and the store is opened on it. It must hold a prefix of the commits, with all that were synced.
+//!
+//! A seed is several processes, one after the other, on a new directory or on one of format 2. Each starts on what the last one
+//! left, with or without a power cut, so recovery is interrupted too. The workload has one thread: races are not explored.
+//!
+//! `REDYNAMO_SEED=7` runs one seed; `REDYNAMO_SEEDS=100` sets how many the long test runs.
+
+mod model;
+mod trace;
+mod workload;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use self::model::ModelDisk;
+use self::trace::{Call, Fault, Record};
+use self::workload::{Note, Plan};
+use crate::base::rng::Rng;
+use crate::storage::tables::tests::quick_dir;
+
+/// Processes of one seed.
+const PROCESSES: u64 = 4;
+
+/// A bug that the test must find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Plant {
+    /// A segment is neither synced nor closed before it is flushed.
+    FlushWithoutSync,
+    /// Files and directories are not synced if this is a part of their path.
+    NoSyncOf(&'static str),
+}
+
+/// What the workload has been promised so far.
+#[derive(Debug, Default)]
+struct Promises {
+    /// Commits that survive the machine.
+    synced: u64,
+    /// Commits that survive the process.
+    written: u64,
+    /// Commits that may be there.
+    begun: u64,
+    /// The marks that may be there.
+    marks: BTreeSet<Option<u64>>,
+    /// A call was made to fail since the store was last opened, so errors are in order.
+    may_fail: bool,
+}
+
+/// What some seeds have done and found.
+#[derive(Debug, Default)]
+struct Report {
+    cuts: u64,
+    failed_calls: u64,
+    /// The kinds of steps that changed files.
+    steps: BTreeSet<String>,
+    findings: Vec<String>,
+}
+
+/// One seed, while it runs.
+struct Run<'a> {
+    seed: u64,
+    plant: Option<Plant>,
+    /// The chance of a power cut after a call that changes the disk.
+    cut_chance: f64,
+    rng: Rng,
+    home: PathBuf,
+    boot: u64,
+    disk: ModelDisk,
+    promises: Promises,
+    report: &'a mut Report,
+}
+
+impl Promises {
+    fn take_note(&mut self, note: &Note) -> Result<(), String> {
+        match *note {
+            Note::Opened(found) if !(self.written..=self.begun).contains(&found) => {
+                return Err(format!("{found} commits after reopening, of {self:?}"));
+            }
+            // Opening syncs what it has found.
+            Note::Opened(found) => {
+                (self.synced, self.written, self.begun) = (found, found, found);
+                self.may_fail = false;
+            }
+            Note::Writing(commit) => self.begun = self.begun.max(commit),
+            Note::Written(commit) => self.written = commit,
+            Note::Synced(commit) => self.synced = commit,
+            Note::Marking(mark) => drop(self.marks.insert(Some(mark))),
+            Note::Marked(mark) => self.marks = [Some(mark)].into(),
+            Note::Failed(ref why) if !self.may_fail => return Err(format!("no fault, but {why}")),
+            Note::Wrong(ref what) => return Err(what.clone()),
+            Note::Step(_) | Note::Failed(_) | Note::Done => {}
+        }
+        Ok(())
+    }
+}
+
+impl Run<'_> {
+    fn root(&self) -> PathBuf {
+        self.home.join("disk")
+    }
+
+    fn run(&mut self) {
+        let mut last = Record::default();
+        for process in 0..PROCESSES {
+            let plan = Plan {
+                dir: self.root().join("data"),
+                seed: self.seed,
+                process,
+                boot: self.boot,
+                flushes_without_sync: self.plant == Some(Plant::FlushWithoutSync),
+            };
+            let fault = Fault::draw(&mut self.rng, &last).filter(|_| self.plant.is_none());
+            last = Record::of_child(&plan, fault.as_ref(), &self.home.join("record"));
+            let before = self.report.findings.len();
+            let context = format!("seed {}, process {process}, {fault:?}", self.seed);
+            self.play(&last, &context, fault.is_some_and(|fault| fault.kills()));
+            if self.report.findings.len() > before {
+                return;
+            }
+        }
+    }
+
+    /// Plays a record into the model, with power cuts on the side. Half of the time one of them ends the process.
+    fn play(&mut self, record: &Record, context: &str, is_killed: bool) {
+        let end = self.rng.below(2 * record.calls.len() as u64) as usize;
+        let mut step = String::from("open");
+        for (at, call) in record.calls.iter().enumerate() {
+            let checked = self.apply(call, &mut step).and_then(|changed| {
+                if changed && self.rng.chance(self.cut_chance) {
+                    self.check_a_power_cut()?;
+                }
+                Ok(())
+            });
+            if let Err(what) = checked {
+                let finding = format!("{context}, call {at}, in {step}: {what}");
+                self.report.findings.push(finding);
+            }
+            if at == end {
+                return self.cut_the_power();
+            }
+        }
+        let is_done = record
+            .calls
+            .iter()
+            .any(|call| matches!(call, Call::Note(Note::Done)));
+        assert!(is_done || is_killed, "{context}: the child ended early");
+        // Also shows that the record lacks no kind of call.
+        self.disk.assert_is_like(&self.root());
+        self.disk.close_all();
+    }
+
+    /// Says whether a power cut may now leave something else, or must.
+    fn apply(&mut self, call: &Call, step: &mut String) -> Result<bool, String> {
+        if let Call::Failed { .. } = call {
+            self.promises.may_fail = true;
+            self.report.failed_calls += 1;
+        }
+        match (call, self.plant) {
+            (Call::Note(Note::Step(next)), _) => {
+                next.clone_into(step);
+                let held = self.disk.deleted_but_open();
+                held.map_or(Ok(false), |path| Err(format!("{path} is deleted but open")))
+            }
+            (Call::Note(note), _) => self.promises.take_note(note).map(|()| true),
+            (Call::Sync(fd), Some(Plant::NoSyncOf(part))) if self.disk.path(*fd).contains(part) => {
+                Ok(false)
+            }
+            _ => {
+                let changed = self.disk.apply(call);
+                if changed {
+                    self.report.steps.insert(step.clone());
+                }
+                Ok(changed)
+            }
+        }
+    }
+
+    fn check_a_power_cut(&mut self) -> Result<(), String> {
+        let copy = self.home.join("cut");
+        self.report.cuts += 1;
+        self.disk.write_after_a_power_cut(&copy, &mut self.rng);
+        let flushes = self.rng.chance(0.1);
+        let found = workload::recover(&copy.join("data"), self.seed, self.boot + 1, flushes);
+        fs::remove_dir_all(copy).unwrap();
+        let ((commits, mark), promised) = (found?, &self.promises);
+        if (promised.synced..=promised.begun).contains(&commits) && promised.marks.contains(&mark) {
+            return Ok(());
+        }
+        Err(format!(
+            "{commits} commits and mark {mark:?}, of {promised:?}"
+        ))
+    }
+
+    fn cut_the_power(&mut self) {
+        let root = self.root();
+        fs::remove_dir_all(&root).unwrap();
+        self.disk.write_after_a_power_cut(&root, &mut self.rng);
+        self.disk = ModelDisk::of(&root);
+        self.boot += 1;
+        self.promises.written = self.promises.synced;
+    }
+}
+
+/// Runs seeds until one has findings.
+fn run_seeds(
+    seeds: impl IntoIterator<Item = u64>,
+    cut_chance: f64,
+    plant: Option<Plant>,
+) -> Report {
+    let mut report = Report::default();
+    for seed in seeds {
+        let home = quick_dir();
+        let root = home.path().join("disk");
+        let commits = make_directory(&root, seed);
+        let mut run = Run {
+            seed,
+            plant,
+            cut_chance,
+            rng: Rng::new(seed),
+            home: home.path().to_owned(),
+            boot: 1,
+            disk: ModelDisk::of(&root),
+            promises: Promises {
+                synced: commits,
+                written: commits,
+                begun: commits,
+                marks: [None].into(),
+                may_fail: false,
+            },
+            report: &mut report,
+        };
+        run.run();
+        if !report.findings.is_empty() {
+            break;
+        }
+    }
+    report
+}
+
+/// Returns how many commits it begins with.
+fn make_directory(root: &Path, seed: u64) -> u64 {
+    fs::create_dir(root).unwrap();
+    if seed.is_multiple_of(2) {
+        0
+    } else {
+        workload::make_format_2(&root.join("data"), seed)
+    }
+}
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|text| text.parse().unwrap())
+}
+
+fn assert_seeds_keep_the_promises(seeds: u64, cut_chance: f64) {
+    let one = setting("REDYNAMO_SEED");
+    let report = run_seeds(
+        one.map_or(0..seeds, |seed| seed..seed + 1),
+        cut_chance,
+        None,
+    );
+    let (cuts, failed) = (report.cuts, report.failed_calls);
+    println!("{cuts} power cuts, {failed} failed calls");
+    let first = &report.findings[..report.findings.len().min(5)];
+    assert!(first.is_empty(), "{}", first.join("\n"));
+    let steps = workload::STEPS.map(|(step, _)| step);
+    let missed: Vec<_> = steps
+        .iter()
+        .filter(|it| !report.steps.contains(**it))
+        .collect();
+    assert!(
+        one.is_some() || missed.is_empty() && failed > 0,
+        "never {missed:?}"
+    );
+}
+
+/// The test that is also the child.
+const CHILD: &str =
+    "storage::disk::crashes::the_store_keeps_a_prefix_of_its_commits_with_all_that_were_synced";
+
+#[test]
+#[ignore = "needs strace"]
+fn the_store_keeps_a_prefix_of_its_commits_with_all_that_were_synced() {
+    match Plan::from_environment() {
+        Some(plan) => workload::run(&plan),
+        None => assert_seeds_keep_the_promises(4, 0.03),
+    }
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_flush_without_a_sync_is_found_to_mix_commits_and_to_keep_segments_open() {
+    let findings = run_seeds(0..10, 0.05, Some(Plant::FlushWithoutSync)).findings;
+    for symptom in ["rows differ", "is deleted but open"] {
+        assert!(
+            findings.iter().any(|it| it.contains(symptom)),
+            "{findings:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs strace"]
+fn a_missing_sync_of_any_kind_of_file_is_found() {
+    for part in ["segment-", "staged-", "/tables", "/.tmp", "/blobs", "MARK"] {
+        let report = run_seeds(0..10, 0.02, Some(Plant::NoSyncOf(part)));
+        assert!(!report.findings.is_empty(), "{part}");
+    }
+}
+
+mod long {
+    #[test]
+    #[ignore = "long: cuts the power after every call that changes the disk, and needs strace"]
+    fn the_store_keeps_its_promises_wherever_the_power_is_cut() {
+        super::assert_seeds_keep_the_promises(super::setting("REDYNAMO_SEEDS").unwrap_or(8), 1.0);
+    }
+
+    #[test]
+    #[ignore = "long: many processes with failing calls, and needs strace"]
+    fn the_store_keeps_its_promises_whichever_call_fails() {
+        let seeds = super::setting("REDYNAMO_SEEDS").unwrap_or(100);
+        super::assert_seeds_keep_the_promises(seeds, 0.005);
+    }
+}

@@ -1,0 +1,177 @@
+//! Runs the workload in a child below strace, with a fault, and reads the record of its system calls.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use super::CHILD;
+use super::workload::{Note, Plan};
+use crate::base::rng::Rng;
+
+/// The calls that are recorded. Those with a question mark do not exist on all processors.
+const RECORDED: &str = "?open,openat,close,lseek,write,pwrite64,ftruncate,fsync,fdatasync,?rename,?renameat,renameat2,\
+    ?unlink,unlinkat,?rmdir,?mkdir,mkdirat,?readlink,readlinkat";
+
+/// Calls of one kind that a process may make before the workload begins.
+const STARTUP_CALLS: u64 = 20;
+
+/// A system call that has succeeded, but for `Failed`.
+#[derive(Debug)]
+pub(super) enum Call {
+    Open {
+        name: Name,
+        fd: u64,
+        creates: bool,
+        truncates: bool,
+    },
+    Close(u64),
+    Seek(u64, usize),
+    /// At a position, or at that of the descriptor.
+    Write(u64, Option<usize>, Vec<u8>),
+    Truncate(u64, usize),
+    Sync(u64),
+    Rename(Name, Name),
+    Remove(Name),
+    MakeDir(Name),
+    /// A call that was made to fail; with its descriptor if it was a sync.
+    Failed {
+        sync_of: Option<u64>,
+    },
+    Note(Note),
+}
+
+/// A path, and the descriptor of the directory that it is relative to.
+#[derive(Debug)]
+pub(super) struct Name(pub Option<u64>, pub String);
+
+/// The calls of one process.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    pub calls: Vec<Call>,
+    /// How often each system call was made.
+    counts: BTreeMap<String, u64>,
+}
+
+/// An injection, in strace's syntax.
+#[derive(Debug)]
+pub(super) struct Fault(String);
+
+impl Fault {
+    /// A fault, or none, for a process that makes about as many calls as the `last` one.
+    pub fn draw(rng: &mut Rng, last: &Record) -> Option<Fault> {
+        let (calls, effect, times) = match rng.below(10) {
+            0 => return None,
+            1 | 2 => ("fsync", "error=EIO:signal=SIGKILL", 1),
+            3 | 4 => ("fsync", "error=EIO", 1),
+            5 => ("fdatasync", "error=EIO", 1),
+            6 | 7 => ("write", "error=ENOSPC", 1 + rng.below(6)),
+            8 => ("openat", "error=ENOSPC", 1),
+            _ if rng.chance(0.5) => ("?rename,?renameat,renameat2", "error=EIO", 1),
+            _ => ("?unlink,unlinkat", "error=EIO", 1),
+        };
+        let names = calls.split(',').map(|name| name.trim_start_matches('?'));
+        let count = names.filter_map(|name| last.counts.get(name)).max();
+        let spared = if calls == "openat" { STARTUP_CALLS } else { 0 };
+        // The first process has its fault early, while the directory is made or migrated.
+        let first = spared + 1 + rng.below(count.map_or(100, |count| *count));
+        let until = first + times - 1;
+        Some(Fault(format!(
+            "inject={calls}:{effect}:when={first}..{until}"
+        )))
+    }
+
+    pub fn kills(&self) -> bool {
+        self.0.contains("SIGKILL")
+    }
+}
+
+impl Record {
+    /// Runs a child to its end. The record is kept in `file` meanwhile.
+    pub fn of_child(plan: &Plan, fault: Option<&Fault>, file: &Path) -> Record {
+        let mut strace = Command::new("strace");
+        strace.args([
+            "-f",
+            "-qq",
+            "-xx",
+            "-s",
+            "1000000",
+            "-e",
+            "signal=none",
+            "-o",
+        ]);
+        strace.arg(file).args(["-e", &format!("trace={RECORDED}")]);
+        if !fault.is_some_and(Fault::kills) {
+            // Stops the child only for recorded calls, but cannot inject a signal.
+            strace.arg("--seccomp-bpf");
+        }
+        strace.args(fault.iter().flat_map(|fault| ["-e", &fault.0]));
+        strace.arg(std::env::current_exe().unwrap());
+        strace.args(["--exact", CHILD, "--ignored", "--nocapture"]);
+        plan.put_into_environment(&mut strace);
+        strace.stdout(Stdio::null()).status().expect("strace runs");
+        let mut record = Record::default();
+        let text = fs::read_to_string(file).unwrap();
+        // Faults are counted for each thread. The one that runs the workload is the one that makes notes.
+        let lines = text.lines().filter_map(|line| line.split_once(' '));
+        let noted = lines
+            .clone()
+            .find(|(_, call)| matches!(parse(call), Some((_, Some(Call::Note(_))))));
+        let thread = noted.map(|(thread, _)| thread);
+        let own = lines.filter(|(id, _)| Some(*id) == thread);
+        for (name, call) in own.filter_map(|(_, call)| parse(call)) {
+            *record.counts.entry(name.to_owned()).or_default() += 1;
+            record.calls.extend(call);
+        }
+        record
+    }
+}
+
+/// Reads `name(arguments) = result`. No call if it has failed by itself or has not ended.
+fn parse(line: &str) -> Option<(&str, Option<Call>)> {
+    let (call, result) = line.trim_start().rsplit_once(" = ")?;
+    let (name, arguments) = call.trim_end().strip_suffix(')')?.split_once('(')?;
+    let mut arguments: Vec<&str> = arguments.split(", ").collect();
+    // Brings the older calls into the form of those that take directories.
+    match name {
+        "open" | "unlink" | "rmdir" | "mkdir" | "readlink" => arguments.insert(0, "AT_FDCWD"),
+        "rename" => arguments = vec!["AT_FDCWD", arguments[0], "AT_FDCWD", arguments[1]],
+        _ => {}
+    }
+    let fd = || arguments[0].parse::<u64>().unwrap();
+    let size = |at: usize| arguments[at].parse::<usize>().unwrap();
+    let text = |at: usize| String::from_utf8(unhex(arguments[at])).unwrap();
+    let name_at = |at: usize| Name(arguments[at].parse().ok(), text(at + 1));
+    let written = |len: u64| unhex(arguments[1])[..len as usize].to_vec();
+    let call = match (name, result.parse::<u64>()) {
+        ("readlink" | "readlinkat", _) => Note::parse(&text(1)).map(Call::Note),
+        _ if result.ends_with("(INJECTED)") => Some(Call::Failed {
+            sync_of: name.ends_with("sync").then(fd),
+        }),
+        (_, Err(_)) => None,
+        ("open" | "openat", Ok(fd)) => Some(Call::Open {
+            name: name_at(0),
+            fd,
+            creates: arguments[2].contains("O_CREAT"),
+            truncates: arguments[2].contains("O_TRUNC"),
+        }),
+        ("close", _) => Some(Call::Close(fd())),
+        ("lseek", Ok(at)) => Some(Call::Seek(fd(), at as usize)),
+        ("write", Ok(len)) => Some(Call::Write(fd(), None, written(len))),
+        ("pwrite64", Ok(len)) => Some(Call::Write(fd(), Some(size(3)), written(len))),
+        ("ftruncate", _) => Some(Call::Truncate(fd(), size(1))),
+        ("fsync" | "fdatasync", _) => Some(Call::Sync(fd())),
+        ("rename" | "renameat" | "renameat2", _) => Some(Call::Rename(name_at(0), name_at(2))),
+        ("unlink" | "unlinkat" | "rmdir", _) => Some(Call::Remove(name_at(0))),
+        ("mkdir" | "mkdirat", _) => Some(Call::MakeDir(name_at(0))),
+        _ => panic!("unknown: {line}"),
+    };
+    Some((name, call))
+}
+
+/// The bytes of `"\x01\x02"`.
+fn unhex(quoted: &str) -> Vec<u8> {
+    let digit = |digit: u8| (digit & 0xf) + 9 * (digit >> 6);
+    let bytes = quoted.as_bytes()[1..].chunks_exact(4);
+    bytes.map(|it| (digit(it[2]) << 4) | digit(it[3])).collect()
+}

@@ -1,0 +1,396 @@
+//! What the child does with the store, and what the store must hold after any number of commits.
+//!
+//! A commit follows from the seed and its number. The work of the store's threads is done in steps between the commits, so that
+//! a seed makes the same calls every time. After an error the store is used a little longer, as other threads would, and then
+//! opened again, as a node does.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::rng::Rng;
+use crate::storage::room::Room;
+use crate::storage::tables::tests::{add_run, key, make_former_database, noise};
+use crate::storage::wal::{Recovered, Wal};
+use crate::storage::{Batch, Change, DiskOptions, DiskStore, Durability, Space, Store};
+
+const PLAN: &str = "REDYNAMO_CRASH_PLAN";
+const NOTE: &str = "redynamo-note ";
+
+/// The kinds of steps, and how often each is taken.
+pub const STEPS: [(&str, usize); 8] = [
+    ("commit", 36),
+    ("sync", 2),
+    ("flush", 16),
+    ("merge", 4),
+    ("move", 5),
+    ("let go", 1),
+    ("mark", 1),
+    ("open", 1),
+];
+const STEPS_OF_A_PROCESS: u64 = 66;
+
+const OPTIONS: DiskOptions = DiskOptions {
+    cache_bytes: 1 << 20,
+    segment_bytes: 3_000,
+    // No thread would end a wait.
+    segments_waiting: usize::MAX,
+    table_bytes: 1_000,
+    compress: true,
+};
+/// Makes a step of a move 8 KB.
+const ROOM: Room = Room {
+    free: 1 << 30,
+    size: 512 << 10,
+};
+
+/// The row of the space `node` that holds the number of the last commit.
+const COUNT: &[u8] = b"count";
+/// Every so many commits replace the blob.
+const BLOB_EVERY: u64 = 6;
+const BLOB_BYTES: usize = 9_000;
+/// Commits that use only what format 2 has.
+const FORMER_COMMITS: u64 = 4;
+
+/// What one child is to do.
+pub(super) struct Plan {
+    pub dir: PathBuf,
+    pub seed: u64,
+    pub process: u64,
+    pub boot: u64,
+    pub flushes_without_sync: bool,
+}
+
+/// What the child says between its system calls. Numbers are those of commits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Note {
+    Step(String),
+    Opened(u64),
+    Writing(u64),
+    Written(u64),
+    Synced(u64),
+    Marking(u64),
+    Marked(u64),
+    Failed(String),
+    Wrong(String),
+    Done,
+}
+
+/// Why the workload cannot go on with an open store.
+enum Trouble {
+    Error(String),
+    Wrong(String),
+}
+
+impl<E: ToString> From<E> for Trouble {
+    fn from(error: E) -> Trouble {
+        Trouble::Error(error.to_string())
+    }
+}
+
+impl Plan {
+    pub fn put_into_environment(&self, command: &mut Command) {
+        let (dir, planted) = (self.dir.display(), u8::from(self.flushes_without_sync));
+        let (seed, process, boot) = (self.seed, self.process, self.boot);
+        command.env(PLAN, format!("{seed} {process} {boot} {planted} {dir}"));
+    }
+
+    pub fn from_environment() -> Option<Plan> {
+        let text = std::env::var(PLAN).ok()?;
+        let words: Vec<&str> = text.splitn(5, ' ').collect();
+        let number = |at: usize| words[at].parse::<u64>().unwrap();
+        Some(Plan {
+            seed: number(0),
+            process: number(1),
+            boot: number(2),
+            flushes_without_sync: number(3) == 1,
+            dir: words[4].into(),
+        })
+    }
+}
+
+impl Note {
+    /// Puts the note into the record, as the path of a call that changes nothing and is never made to fail.
+    fn say(&self) {
+        let _ = fs::read_link(format!("{NOTE}{self:?}"));
+    }
+
+    pub fn parse(path: &str) -> Option<Note> {
+        let note = path.strip_prefix(NOTE)?;
+        let (kind, rest) = note.split_once('(').unwrap_or((note, ""));
+        let text = rest.trim_end_matches(')').trim_matches('"').to_owned();
+        Some(match kind {
+            "Step" => Note::Step(text),
+            "Opened" => Note::Opened(text.parse().ok()?),
+            "Writing" => Note::Writing(text.parse().ok()?),
+            "Written" => Note::Written(text.parse().ok()?),
+            "Synced" => Note::Synced(text.parse().ok()?),
+            "Marking" => Note::Marking(text.parse().ok()?),
+            "Marked" => Note::Marked(text.parse().ok()?),
+            "Failed" => Note::Failed(text),
+            "Wrong" => Note::Wrong(text),
+            _ => Note::Done,
+        })
+    }
+}
+
+fn commit(seed: u64, number: u64) -> Batch {
+    let mut rng = Rng::new((seed << 32) | number);
+    let spaces = [
+        Space::Data,
+        Space::Data,
+        Space::Data,
+        Space::Clocks,
+        Space::Hints,
+        Space::Pages,
+    ];
+    let spaces = &spaces[..spaces.len() - usize::from(number <= FORMER_COMMITS)];
+    let change = |_| {
+        let (space, row) = (*rng.pick(spaces).unwrap(), key(rng.below(40)));
+        if rng.chance(0.25) {
+            return Change::remove(space, row);
+        }
+        let half = noise(rng.next_u64(), rng.below(600) as usize);
+        Change::put(space, row, half.repeat(2))
+    };
+    let count = Change::put(Space::Node, COUNT, key(number));
+    (0..5).map(change).chain([count]).collect()
+}
+
+fn rows_after(seed: u64, commits: u64) -> BTreeMap<(Space, Bytes), Bytes> {
+    let mut rows = BTreeMap::new();
+    for Change { space, key, value } in (1..=commits).flat_map(|number| commit(seed, number)) {
+        match value {
+            Some(value) => rows.insert((space, key), value),
+            None => rows.remove(&(space, key)),
+        };
+    }
+    rows
+}
+
+/// The blob that is in use after so many commits; 0 is none.
+fn blob_after(commits: u64) -> u64 {
+    commits - commits % BLOB_EVERY
+}
+
+fn number(raw: Bytes) -> u64 {
+    u64::from_be_bytes(raw[..].try_into().unwrap())
+}
+
+/// Returns how many commits the store holds, if it holds exactly those.
+fn verify(store: &DiskStore, seed: u64) -> Result<u64, Trouble> {
+    let commits = store.get(Space::Node, COUNT)?.map_or(0, number);
+    let mut rows = BTreeMap::new();
+    for space in Space::ALL {
+        for (key, value) in store.range(space, b"", b"", usize::MAX)? {
+            if store.get(space, &key)?.as_ref() != Some(&value) {
+                return Err(Trouble::Wrong(format!(
+                    "a read and a scan of {space:?} differ"
+                )));
+            }
+            rows.insert((space, key), value);
+        }
+    }
+    if rows != rows_after(seed, commits) {
+        return Err(Trouble::Wrong(format!(
+            "rows differ from those of {commits} commits"
+        )));
+    }
+    let blob = blob_after(commits);
+    if blob > 0 && store.blobs().read(blob, 0..BLOB_BYTES)? != noise(blob, BLOB_BYTES) {
+        return Err(Trouble::Wrong(format!("blob {blob} differs")));
+    }
+    Ok(commits)
+}
+
+/// Opens a directory after a power cut, and flushes its log if asked to. Returns how many commits it holds, and its mark.
+pub fn recover(
+    dir: &Path,
+    seed: u64,
+    boot: u64,
+    flushes: bool,
+) -> Result<(u64, Option<u64>), String> {
+    let recover = || {
+        let store = DiskStore::open_without_threads(dir, OPTIONS, boot.into())?;
+        let commits = verify(&store, seed)?;
+        if flushes {
+            while flush(&store)? {}
+            if verify(&store, seed)? != commits {
+                return Err(Trouble::Wrong("flushing has changed the rows".into()));
+            }
+        }
+        Ok((commits, store.mark()?.map(number)))
+    };
+    recover().map_err(|(Trouble::Error(what) | Trouble::Wrong(what))| what)
+}
+
+/// Says whether there was a segment to flush.
+fn flush(store: &DiskStore) -> Result<bool, String> {
+    let oldest = store.shared.rows.read().sealed.first().cloned();
+    store.shared.flush_one(oldest.as_deref())?;
+    Ok(oldest.is_some())
+}
+
+/// The planted bug.
+fn flush_without_sync(store: &DiskStore) -> Result<(), Trouble> {
+    let shared = &store.shared;
+    let oldest = shared.rows.read().sealed.first().cloned();
+    if let Some(oldest) = oldest {
+        shared.tables.ingest(&oldest.memtable, oldest.marker)?;
+        shared.rows.write().sealed.remove(0);
+        shared.wal.remove(oldest.marker.segment)?;
+    }
+    Ok(())
+}
+
+/// Makes a directory of format 2, with commits in its tables and in its log. Returns how many.
+pub fn make_format_2(dir: &Path, seed: u64) -> u64 {
+    let (_db, trees) = make_former_database(&dir.join("rows"), &Space::ALL[..4]);
+    for ((space, key), value) in rows_after(seed, FORMER_COMMITS / 2) {
+        add_run(&trees[space as usize], [(key.to_vec(), value.to_vec())]);
+    }
+    fs::create_dir(dir.join("journal")).unwrap();
+    let wal = Wal::begin(&dir.join("journal"), 0, &Recovered::none()).unwrap();
+    for number in FORMER_COMMITS / 2 + 1..=FORMER_COMMITS {
+        wal.append(&mut wal.writer(), &commit(seed, number))
+            .unwrap();
+    }
+    let format = "redynamo data directory\nformat 2\ncreated by 0.1.0\n";
+    let checksum = xxh3_64(format.as_bytes());
+    fs::write(
+        dir.join("FORMAT"),
+        format!("{format}checksum {checksum:016x}\n"),
+    )
+    .unwrap();
+    FORMER_COMMITS
+}
+
+/// The child's whole life.
+pub(super) fn run(plan: &Plan) {
+    let mut rng = Rng::new((plan.seed << 8) | plan.process);
+    let steps = STEPS.map(|(step, times)| vec![step; times]).concat();
+    let mut open = None;
+    let mut steps_until_reopening = u64::MAX;
+    for _ in 0..STEPS_OF_A_PROCESS {
+        let is_due = open.is_none() || steps_until_reopening == 0;
+        let step = if is_due {
+            "open"
+        } else {
+            rng.pick(&steps).unwrap()
+        };
+        Note::Step(step.into()).say();
+        steps_until_reopening = steps_until_reopening.saturating_sub(1);
+        let done = match &mut open {
+            Some(open) if step != "open" => Session::take(open, step, &mut rng),
+            _ => {
+                (open, steps_until_reopening) = (None, u64::MAX);
+                Session::open(plan).map(|session| open = Some(session))
+            }
+        };
+        match done {
+            Ok(()) => {}
+            Err(Trouble::Error(why)) => {
+                Note::Failed(why).say();
+                steps_until_reopening = steps_until_reopening.min(rng.below(8));
+            }
+            Err(Trouble::Wrong(what)) => Note::Wrong(what).say(),
+        }
+    }
+    drop(open);
+    Note::Done.say();
+}
+
+/// An open store.
+struct Session<'a> {
+    plan: &'a Plan,
+    store: DiskStore,
+    commits: u64,
+    /// The last blob that a commit may name.
+    named_blob: u64,
+}
+
+impl Session<'_> {
+    fn open(plan: &Plan) -> Result<Session<'_>, Trouble> {
+        let store = DiskStore::open_without_threads(&plan.dir, OPTIONS, plan.boot.into())?;
+        let commits = verify(&store, plan.seed)?;
+        Note::Opened(commits).say();
+        Ok(Session {
+            plan,
+            store,
+            commits,
+            named_blob: blob_after(commits),
+        })
+    }
+
+    fn take(&mut self, step: &str, rng: &mut Rng) -> Result<(), Trouble> {
+        let tables = &self.store.shared.tables;
+        match step {
+            "commit" => self.commit(rng)?,
+            "sync" => {
+                self.store.sync()?;
+                self.note_synced()?;
+            }
+            "flush" if self.plan.flushes_without_sync => flush_without_sync(&self.store)?,
+            "flush" => drop(flush(&self.store)?),
+            "merge" => drop(tables.merge(&|| ROOM, &|| false)?),
+            "move" => {
+                let space = rng.pick(&[Space::Data, Space::Data, Space::Pages, Space::Hints]);
+                tables.move_rows(*space.unwrap(), ROOM)?;
+            }
+            "let go" => tables.let_go()?,
+            _ => {
+                Note::Marking(self.commits).say();
+                self.store.set_mark(&key(self.commits))?;
+                Note::Marked(self.commits).say();
+            }
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, rng: &mut Rng) -> Result<(), Trouble> {
+        let (store, number) = (&self.store, self.commits + 1);
+        if blob_after(number) > self.named_blob {
+            store.blobs().remove(number)?;
+            let mut blob = store.blobs().create(number, BLOB_BYTES)?;
+            blob.write(&noise(number, BLOB_BYTES))?;
+            blob.finish()?;
+            self.named_blob = number;
+        }
+        let (mut batch, is_synced) = (commit(self.plan.seed, number), rng.chance(0.05));
+        let durability = if is_synced {
+            Durability::Synced
+        } else {
+            Durability::Buffered
+        };
+        Note::Writing(number).say();
+        if rng.chance(0.1) {
+            let rest = batch.split_off(3);
+            store.write_staged(store.stage(batch)?, rest, durability)?;
+        } else {
+            store.write(batch, durability)?;
+        }
+        self.commits = number;
+        Note::Written(number).say();
+        if is_synced {
+            self.note_synced()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Also deletes the blobs that no power cut can bring back into use.
+    fn note_synced(&self) -> Result<(), Trouble> {
+        Note::Synced(self.commits).say();
+        let blobs = self.store.blobs();
+        let mut ids = blobs.list()?;
+        ids.sort_unstable();
+        for id in ids.into_iter().filter(|id| *id < blob_after(self.commits)) {
+            blobs.remove(id)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! Tables are compressed on all levels or on none, so that rewriting rows never makes them larger.
+//!
+//! Versions up to 0.2 left the upper two levels uncompressed. lsm-tree writes an ingested table, and whatever it merges with
+//! one, by the policy of level 1: moving or merging then unpacked rows, and could fill the disk. fjall fixes a keyspace's
+//! policy when it is made, so that of such a directory is replaced where fjall keeps it: in its own tree, `keyspaces/0`.
+
+use std::path::Path;
+
+use ::fjall::config::CompressionPolicy;
+use ::fjall::{AbstractTree, AnyTree, CompressionType, Error, Keyspace, SeqNo};
+
+/// The policy of versions up to 0.2.
+pub(super) const FORMER: [CompressionType; 3] = [
+    CompressionType::None,
+    CompressionType::None,
+    CompressionType::Lz4,
+];
+/// That policy as fjall stores it: the number of levels, and a byte for each.
+const FORMER_ENCODED: [u8; 4] = [3, 0, 0, 1];
+/// lz4 on all levels, as fjall stores it.
+const ENCODED: [u8; 2] = [1, 1];
+
+pub(super) fn policy(compress: bool) -> CompressionPolicy {
+    CompressionPolicy::all(if compress {
+        CompressionType::Lz4
+    } else {
+        CompressionType::None
+    })
+}
+
+pub(super) fn is_outdated(tree: &Keyspace) -> bool {
+    tree.config.data_block_compression_policy[..] == FORMER
+}
+
+/// Replaces the former policy of all keyspaces, atomically. The database in `rows` is closed.
+pub(super) fn update(rows: &Path) -> Result<(), Error> {
+    // fjall does not export the type of a tree's configuration.
+    fn default_of<T: Default>(_: fn(&AnyTree) -> &T) -> T {
+        T::default()
+    }
+    let mut config = default_of(AnyTree::tree_config);
+    let keyspaces = rows.join("keyspaces");
+    config.path = keyspaces.join("0");
+    let settings = config.open()?;
+    let seqno = settings.get_highest_seqno().map_or(0, |last| last + 1);
+    for entry in std::fs::read_dir(keyspaces)? {
+        let name = entry?.file_name();
+        let Some(id) = name.to_str().and_then(|id| id.parse::<u64>().ok()) else {
+            continue;
+        };
+        let key = [
+            b"c",
+            &id.to_be_bytes()[..],
+            b"data_block_compression_policy",
+        ]
+        .concat();
+        let policy = settings.get(&key, SeqNo::MAX)?;
+        if policy.is_some_and(|policy| policy[..] == FORMER_ENCODED) {
+            settings.insert(key, ENCODED.as_slice(), seqno);
+        }
+    }
+    Ok(settings.flush_active_memtable(0)?)
+}

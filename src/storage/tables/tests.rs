@@ -1,0 +1,382 @@
+//! The tables on a disk with little room, and the helpers that the tests of the tables share.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use ::fjall::config::CompressionPolicy;
+
+use super::manifest::MOST_RUNS;
+use super::merging::{RUNS_BEHIND, RUNS_CONGESTED, RUNS_FULL, runs};
+use super::moving::LEAST_ROOM;
+use super::*;
+use crate::base::rng::Rng;
+
+type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
+/// Room for steps of 128 KB.
+pub const LITTLE: Room = Room {
+    free: LEAST_ROOM,
+    size: 1 << 30,
+};
+
+pub fn open(path: &Path) -> (DataDir, Tables) {
+    let mut dir = DataDir::open(path).unwrap();
+    let tables = Tables::open(
+        &dir,
+        &DiskOptions {
+            cache_bytes: 1 << 20,
+            ..DiskOptions::default()
+        },
+    )
+    .unwrap();
+    dir.finish().unwrap();
+    (dir, tables)
+}
+
+pub fn memtable(rows: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) -> Memtable {
+    let mut memtable = Memtable::default();
+    for (key, value) in rows {
+        let bytes = [key.clone(), value.clone().unwrap_or_default()].concat();
+        memtable.put(
+            Space::Data,
+            Row::new(bytes.into(), key.len() as u16, value.is_none()),
+        );
+    }
+    memtable
+}
+
+pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let moment = tables.snapshot();
+    let rows: Vec<_> = tables
+        .rows(&moment, Space::Data, b"", b"")
+        .map(Result::unwrap)
+        .collect();
+    let mut back: Vec<_> = tables
+        .rows(&moment, Space::Data, b"", b"")
+        .rev()
+        .map(Result::unwrap)
+        .collect();
+    back.reverse();
+    assert_eq!(rows, back);
+    rows.into_iter()
+        .map(|(key, value)| (key.to_vec(), value.to_vec()))
+        .collect()
+}
+
+const NO_ROOM: Room = Room { free: 0, ..LITTLE };
+const ROOM_TO_MOVE: Room = Room {
+    free: 2 * LEAST_ROOM,
+    ..LITTLE
+};
+
+/// A directory in memory where there is such a place: these tests sync thousands of times.
+pub fn quick_dir() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm")
+        .or_else(|_| tempfile::tempdir())
+        .unwrap()
+}
+
+/// Makes the keyspaces of `spaces` in `rows` as versions up to 0.2 did.
+pub fn make_former_database(rows: &Path, spaces: &[Space]) -> (Database, Vec<Keyspace>) {
+    let db = Database::builder(rows).worker_threads_unchecked(0);
+    let db = db.open().unwrap();
+    let policy = || CompressionPolicy::new(compression::FORMER);
+    let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy());
+    let make = |space: &Space| db.keyspace(space.name(), options).unwrap();
+    let trees = spaces.iter().map(make).collect();
+    (db, trees)
+}
+
+/// Adds a run to a tree, past all checks.
+pub fn add_run(tree: &Keyspace, rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) {
+    let mut ingestion = tree.start_ingestion().unwrap();
+    for (key, value) in rows {
+        ingestion.write(key, value).unwrap();
+    }
+    ingestion.finish().unwrap();
+}
+
+pub fn key(number: u64) -> Vec<u8> {
+    number.to_be_bytes().to_vec()
+}
+
+/// A kilobyte that compresses to about a quarter.
+pub fn document(number: u64) -> Vec<u8> {
+    noise(number, 200).repeat(5)
+}
+
+pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
+    let mut rng = Rng::new(seed);
+    let mut noise = Vec::with_capacity(bytes + 8);
+    while noise.len() < bytes {
+        noise.extend_from_slice(&rng.next_u64().to_be_bytes());
+    }
+    noise.truncate(bytes);
+    noise
+}
+
+fn bytes_below(path: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
+        file if file.is_file() => file.len(),
+        _ => bytes_below(&entry.path()),
+    };
+    fs::read_dir(path).unwrap().flatten().map(bytes).sum()
+}
+
+/// A disk of which a tenth is free, and that remembers the least room that it was seen to have.
+struct Disk {
+    trees: PathBuf,
+    capacity: u64,
+    size: u64,
+    least_free: AtomicU64,
+}
+
+impl Disk {
+    fn with_free(path: &Path, free: u64) -> Disk {
+        let trees = path.join("rows/keyspaces");
+        Disk {
+            capacity: bytes_below(&trees) + free,
+            trees,
+            size: 10 * free,
+            least_free: free.into(),
+        }
+    }
+
+    fn room(&self) -> Room {
+        let free = self.capacity.saturating_sub(bytes_below(&self.trees));
+        self.least_free.fetch_min(free, Ordering::Relaxed);
+        let size = self.size;
+        Room { free, size }
+    }
+
+    fn tidy(&self, tables: &Tables) {
+        tables.tidy(&|| self.room(), &|| false, &|| false).unwrap();
+    }
+}
+
+fn flush(tables: &Tables, changes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) {
+    let changes: Changes = changes.into_iter().collect();
+    tables
+        .ingest(&memtable(&changes), Marker::default())
+        .unwrap();
+}
+
+fn tidy(tables: &Tables, room: Room) {
+    tables.tidy(&|| room, &|| false, &|| false).unwrap();
+}
+
+const DOCUMENTS: u64 = 20_000;
+const FREE: u64 = 3 << 20;
+
+/// A directory of version 0.2 with 20 MB of rows, compressed in tables of 256 KB.
+fn with_documents(path: &Path) -> (DataDir, Tables) {
+    let mut dir = DataDir::open(path).unwrap();
+    let (db, trees) = make_former_database(&dir.rows(), &Space::ALL);
+    add_run(&trees[0], (0..DOCUMENTS).map(|n| (key(n), document(n))));
+    trees[0].tree.major_compact(256 << 10, 0).unwrap();
+    dir.finish().unwrap();
+    drop((trees, db, dir));
+    open(path)
+}
+
+fn remove_tenths(tables: &Tables, tenths: u64) {
+    let removed = (0..DOCUMENTS).filter(|n| n % 10 < tenths);
+    flush(tables, removed.map(|n| (key(n), None)));
+}
+
+#[test]
+fn deleting_any_share_of_compressed_rows_takes_little_room_and_frees_that_share() {
+    for tenths in [1, 5, 10] {
+        let tmp = quick_dir();
+        let (_dir, tables) = with_documents(tmp.path());
+        let (before, disk) = (
+            tables.usage(LITTLE).disk_bytes,
+            Disk::with_free(tmp.path(), FREE),
+        );
+        remove_tenths(&tables, tenths);
+        disk.tidy(&tables);
+        let (least, free) = (disk.least_free.load(Ordering::Relaxed), disk.room().free);
+        assert!(
+            least > FREE / 4 * 3,
+            "{tenths} tenths: only {least} bytes were free"
+        );
+        assert!(
+            free > FREE + before * tenths / 10 / 2,
+            "{tenths} tenths of {before} bytes: {free} are free"
+        );
+        let kept = (0..DOCUMENTS).filter(|n| n % 10 >= tenths);
+        assert!(
+            all(&tables)
+                .into_iter()
+                .eq(kept.map(|n| (key(n), document(n))))
+        );
+    }
+}
+
+#[test]
+fn merging_new_rows_with_compressed_ones_does_not_unpack_them() {
+    let tmp = quick_dir();
+    let (_dir, tables) = with_documents(tmp.path());
+    let before = tables.usage(LITTLE).disk_bytes;
+    for _ in 0..10 {
+        flush(&tables, [0, DOCUMENTS].map(|n| (key(n), Some(document(n)))));
+    }
+    let plenty = Room {
+        free: 1 << 40,
+        size: 1 << 40,
+    };
+    tidy(&tables, plenty);
+    let after = tables.usage(LITTLE).disk_bytes;
+    assert!(
+        tables.are_merged() && after < before / 10 * 11,
+        "{before} bytes became {after}"
+    );
+}
+
+#[test]
+fn a_move_on_a_full_disk_waits_for_a_reader_that_keeps_its_tables() {
+    let tmp = quick_dir();
+    let (_dir, tables) = with_documents(tmp.path());
+    let disk = Disk::with_free(tmp.path(), FREE);
+    let reader = tables.snapshot();
+    remove_tenths(&tables, 2);
+    (0..5).for_each(|_| disk.tidy(&tables));
+    let free = disk.room().free;
+    assert!(free > FREE / 4 * 3, "{free} bytes are free");
+    drop(reader);
+    (0..2).for_each(|_| disk.tidy(&tables));
+    assert!(disk.room().free > FREE && !tables.is_moving(Space::Data));
+}
+
+#[test]
+fn a_move_does_not_begin_before_enough_is_deleted_for_it_to_end() {
+    let tmp = quick_dir();
+    let (_dir, tables) = open(tmp.path());
+    // One table, which can be dropped only when all of its rows have been moved.
+    flush(&tables, (0..DOCUMENTS).map(|n| (key(n), Some(document(n)))));
+    let disk = Disk::with_free(tmp.path(), FREE);
+    assert!(tables.usage(disk.room()).merge_bytes > FREE);
+    remove_tenths(&tables, 1);
+    disk.tidy(&tables);
+    assert!(disk.room().free > FREE / 10 * 9, "{:?}", disk.room());
+    remove_tenths(&tables, 8);
+    disk.tidy(&tables);
+    assert!(disk.room().free > FREE / 2 * 3, "{:?}", disk.room());
+}
+
+#[test]
+fn rewriting_a_few_compressed_rows_is_no_reason_to_move_all() {
+    let tmp = quick_dir();
+    let (_dir, tables) = with_documents(tmp.path());
+    let rewrite = |rows| flush(&tables, (0..rows).map(|n| (key(n), Some(document(n)))));
+    let half_empty = Room {
+        free: 1 << 29,
+        size: 1 << 30,
+    };
+    rewrite(DOCUMENTS / 4);
+    assert!(!tables.is_stale(Space::Data, 0, half_empty, true));
+    (0..4).for_each(|_| rewrite(DOCUMENTS));
+    assert!(tables.is_stale(Space::Data, 0, half_empty, true));
+}
+
+#[test]
+fn without_room_flushes_end_before_the_list_of_tables_is_full_and_go_on_when_there_is_some() {
+    let tmp = quick_dir();
+    let (dir, tables) = open(tmp.path());
+    let mut flushes = 0;
+    while !tables.behind() {
+        assert_eq!(
+            tables.usage(NO_ROOM).is_congested,
+            flushes >= RUNS_CONGESTED
+        );
+        flush(&tables, [(key(0), Some(key(flushes as u64)))]);
+        tidy(&tables, NO_ROOM);
+        flushes += 1;
+        assert!(flushes <= MOST_RUNS);
+    }
+    assert_eq!(flushes, RUNS_FULL);
+    let unasked = (0..10).map(|_| tables.ingest(&Memtable::default(), Marker::default()));
+    assert_eq!(
+        unasked.take_while(Result::is_ok).count(),
+        MOST_RUNS - RUNS_FULL
+    );
+    drop((tables, dir));
+    let (_dir, tables) = open(tmp.path());
+    tidy(&tables, LITTLE);
+    assert!(!tables.behind() && !tables.usage(LITTLE).is_congested && tables.are_merged());
+    assert_eq!(all(&tables)[&key(0)], key(flushes as u64 - 1));
+}
+
+#[test]
+fn runs_that_there_is_no_room_to_merge_are_moved() {
+    let tmp = quick_dir();
+    let (_dir, tables) = open(tmp.path());
+    let rows = |numbers: std::ops::Range<u64>| numbers.map(|n| (key(n), Some(noise(n, 1_000))));
+    flush(&tables, rows(0..6_000));
+    let data = tables.tree(Space::Data, 0);
+    data.tree.major_compact(256 << 10, 0).unwrap();
+    for _ in 0..RUNS_BEHIND {
+        assert!(tables.room_to_merge(data, ROOM_TO_MOVE) > ROOM_TO_MOVE.free);
+        flush(&tables, rows(0..1));
+        tidy(&tables, ROOM_TO_MOVE);
+    }
+    assert!(tables.are_merged());
+    assert_eq!(all(&tables).len(), 6_000);
+}
+
+#[test]
+fn letting_go_of_files_again_and_again_does_not_fill_the_list_of_tables() {
+    let tmp = quick_dir();
+    let (_dir, tables) = open(tmp.path());
+    (0..MOST_RUNS + 10).for_each(|_| tables.let_go().unwrap());
+    assert!(runs(tables.tree(Space::Node, 0)) <= RUNS_BEHIND);
+}
+
+#[test]
+fn a_directory_with_too_many_runs_opens_with_all_rows_and_is_put_in_order() {
+    const RUNS: u64 = 300;
+    let tmp = quick_dir();
+    let (dir, tables) = open(tmp.path());
+    let mut model = BTreeMap::new();
+    for run in 1..=RUNS {
+        let rows = [0, 1 + run % 280, 999].map(|n| (key(n), key(run)));
+        add_run(tables.tree(Space::Data, 0), rows.clone());
+        add_run(tables.tree(Space::Clocks, 0), [(key(0), key(run))]);
+        model.extend(rows);
+    }
+    drop((tables, dir));
+    let check = |tables: &Tables| {
+        assert_eq!(all(tables), model);
+        let get = |space, key: &[u8]| tables.get(space, key).unwrap().unwrap();
+        assert!(
+            model
+                .iter()
+                .all(|(key, value)| get(Space::Data, key) == value)
+        );
+        assert_eq!(get(Space::Clocks, &key(0)), key(RUNS));
+    };
+    check(&open(tmp.path()).1);
+    let (dir, tables) = open(tmp.path());
+    assert!(!tables.are_merged());
+    tidy(&tables, ROOM_TO_MOVE);
+    assert!(tables.are_merged());
+    drop((tables, dir));
+    check(&open(tmp.path()).1);
+}
+
+#[test]
+fn tables_whose_list_is_gone_are_not_deleted() {
+    for tree in ["0", "1"] {
+        let tmp = quick_dir();
+        flush(&open(tmp.path()).1, [(key(0), Some(key(1)))]);
+        let current = tmp.path().join("rows/keyspaces").join(tree).join("current");
+        fs::rename(&current, tmp.path().join("aside")).unwrap();
+        let dir = DataDir::open(tmp.path()).unwrap();
+        let error = Tables::open(&dir, &DiskOptions::default()).err().unwrap();
+        assert!(error.to_string().ends_with("current is gone"), "{error}");
+        drop(dir);
+        fs::rename(tmp.path().join("aside"), current).unwrap();
+        assert_eq!(all(&open(tmp.path()).1).len(), 1);
+    }
+}
