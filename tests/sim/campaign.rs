@@ -101,7 +101,7 @@ pub fn run_all_as(seeds: std::ops::Range<u64>, choice: &Choice) -> Summary {
 }
 
 /// Time that this thread has computed so far; nothing where the system does not say.
-fn cpu_time() -> Duration {
+pub fn cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(
         text.split(' ')

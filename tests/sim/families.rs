@@ -1,86 +1,98 @@
-//! Planted bugs of which clients of each type must get to hear, by what they were told and what is there in the end; not by
-//! owners that differ.
+//! Planted bugs that clients of each type must notice, by their replies and by what is there in the end; not by owners that
+//! differ.
+//!
+//! Replicas are hardly ever compared here, since that would repair most of the damage before any client sees it.
 
 use std::collections::BTreeMap;
 
-use redynamo::sim::{Choice, Plant, run};
+use redynamo::sim::{Choice, Plant, SimConfig};
 
-use super::simulate;
+use super::campaign::{cpu_time, run_watched};
+use super::number;
+use super::plants::search::{candidates, is_ambushed, is_cheap};
 
-/// What the first seed that shows a bug says of a key of each family.
-fn seen(
-    plant: Plant,
-    families: &str,
-    seeds: impl Iterator<Item = u64>,
-) -> BTreeMap<char, (u64, String)> {
-    let mut seen = BTreeMap::new();
-    for seed in seeds {
-        let report = simulate(run(
-            seed,
-            &Choice {
-                plant: Some(plant),
-                collections: true,
-                seldom_compared: true,
-                ..Default::default()
-            },
-        ));
-        for violation in report.violations {
-            let line = violation.lines().next().unwrap_or_default();
-            let of_key = line
-                .split_once(": ")
-                .is_some_and(|(key, _)| !key.contains(' '));
-            if let Some(family) = line
-                .chars()
-                .next()
-                .filter(|family| of_key && families.contains(*family))
-            {
-                seen.entry(family).or_insert((seed, line.to_owned()));
+/// The families of keys (see `redynamo::sim::collections`) about which a seed reports a violation.
+fn families_seen(plant: Plant, seed: u64) -> BTreeMap<char, String> {
+    let choice = Choice {
+        plant: Some(plant),
+        collections: true,
+        seldom_compared: true,
+        ..Choice::default()
+    };
+    let of_a_key = |violation: &String| {
+        let line = violation.lines().next()?;
+        let key = line.split_once(": ")?.0;
+        let family = key.chars().next().filter(|_| !key.contains(' '))?;
+        Some((family, line.to_owned()))
+    };
+    let violations = run_watched(seed, &choice).violations;
+    violations.iter().filter_map(of_a_key).collect()
+}
+
+/// Clients of each of these families must see the bug in one of the seeds of a search.
+/// With `REDYNAMO_COUNT=n` this only counts in how many of n seeds they do.
+fn must_see(plant: Plant, families: &str) {
+    let seeds = candidates(plant, suits);
+    let began = cpu_time();
+    if let Some(count) = number("REDYNAMO_COUNT") {
+        let mut hits = BTreeMap::<char, usize>::new();
+        for seed in seeds.take(count as usize) {
+            let seen = families_seen(plant, seed).into_keys();
+            seen.for_each(|family| *hits.entry(family).or_default() += 1);
+        }
+        let spent = cpu_time() - began;
+        return println!("{plant:?}: {hits:?} of {count}, {spent:.1?} of CPU");
+    }
+    let mut missed = families.to_owned();
+    for (tries, seed) in (1..).zip(seeds) {
+        for (family, line) in families_seen(plant, seed) {
+            if let Some(at) = missed.find(family) {
+                missed.remove(at);
+                println!("{plant:?}: try {tries}, seed {seed}: {line}");
             }
         }
-        if seen.len() == families.len() {
-            break;
+        if missed.is_empty() {
+            return println!("{plant:?}: {:.1?} of CPU", cpu_time() - began);
         }
     }
-    seen
+    panic!("{plant:?} was not seen by clients of {missed}");
 }
 
-/// Clients of these families of keys (see `redynamo::sim::collections`) must see the bug in one of a thousand seeds. Replicas are
-/// hardly ever compared, which would mend most of it before anybody looks.
-/// The `likely` seeds are tried first, which only saves time.
-fn must_see(plant: Plant, families: &str, likely: &[u64]) {
-    let seen = seen(plant, families, likely.iter().copied().chain(0..1000));
-    println!("{plant:?}: {seen:#?}");
-    let missed: String = families
-        .chars()
-        .filter(|family| !seen.contains_key(family))
-        .collect();
-    assert!(
-        missed.is_empty(),
-        "{plant:?} was not seen by clients of {missed}"
-    );
+/// Whether many strict clients, whose checks are the tightest, meet ambushes and few other faults.
+fn suits(config: &SimConfig) -> bool {
+    let is_busy = config.clients > 3 && !config.contended;
+    is_cheap(config)
+        && config.old.is_empty()
+        && is_ambushed(config)
+        && config.all_strict()
+        && is_busy
 }
 
-#[test]
-fn clients_of_every_type_see_what_is_done_twice() {
-    must_see(Plant::ForwardedTwice, "kghzpxy", &[9, 40, 48, 50, 346]);
-}
+mod long {
+    use super::{Plant, must_see};
 
-/// Only queues show this bug to clients: an element that was taken is handed out again.
-#[test]
-fn clients_of_queues_see_what_was_replaced_and_stays() {
-    must_see(Plant::SupersededForgotten, "xy", &[3, 118]);
-}
+    #[test]
+    #[ignore = "long: dozens of seeds"]
+    fn clients_of_every_type_see_what_is_done_twice() {
+        must_see(Plant::ForwardedTwice, "kghzpxy");
+    }
 
-#[test]
-fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
-    must_see(
-        Plant::AcknowledgedUnapplied,
-        "kghzpxy",
-        &[123, 147, 165, 274, 528],
-    );
-}
+    /// Only queues show this bug to clients: an element that was taken is handed out again.
+    #[test]
+    #[ignore = "long: dozens of seeds"]
+    fn clients_of_queues_see_what_was_replaced_and_stays() {
+        must_see(Plant::SupersededForgotten, "xy");
+    }
 
-#[test]
-fn clients_of_every_type_see_half_a_batch() {
-    must_see(Plant::BatchTorn, "kghzpxy", &[133, 179, 320, 441]);
+    #[test]
+    #[ignore = "long: dozens of seeds"]
+    fn clients_of_every_type_see_what_was_acknowledged_and_not_done() {
+        must_see(Plant::AcknowledgedUnapplied, "kghzpxy");
+    }
+
+    #[test]
+    #[ignore = "long: dozens of seeds"]
+    fn clients_of_every_type_see_half_a_batch() {
+        must_see(Plant::BatchTorn, "kghzpxy");
+    }
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redynamo::base::id::Partition;
+use redynamo::base::id::{Db, Partition, Region};
 use redynamo::node::Node;
+use redynamo::peer::{Request, Response};
 use redynamo::resp::Reply;
 use redynamo::sim::config::Weather;
 use redynamo::sim::net::Cut;
@@ -12,6 +13,7 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{World, check};
 use tokio::time::{Instant, sleep};
 
+use super::ranked::{Cluster, SLOPPY};
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
 
@@ -269,8 +271,51 @@ fn large_values_of_one_slot_that_somebody_missed_are_pulled_and_none_is_taken_fo
     });
 }
 
-/// The stand-in holds a part of a large set, and comparing it in small pages takes longer than the first timeout.
+/// The stand-in holds fields that the owners have replaced. Each pull gets them all, in small pages, and so takes longer than
+/// the first timeout.
 #[test]
 fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
-    assert_eq!(super::run_seed(1_225_010_008, None).violations, [""; 0]);
+    simulate(async {
+        let mut config = config(4, 3, 1);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        config.options.peer_timeout = Duration::from_millis(400);
+        config.page = 1 << 10;
+        let first_timeout = 30 * config.options.peer_timeout;
+        let cluster = Cluster::in_world(started(config, 1).await).await;
+        let set_fields = async |letter: &str| {
+            for field in 0..250 {
+                let words = format!("HSET h {field} {}", letter.repeat(1_000));
+                assert!(!cluster.ask(0, SLOPPY, &words).await.is_error());
+            }
+            sleep(Duration::from_secs(1)).await;
+        };
+        cluster.kill(2);
+        sleep(Duration::from_secs(5)).await;
+        set_fields("a").await;
+        cluster.part(0, 3, Some(Cut::Refuse));
+        set_fields("b").await;
+        cluster.part(0, 3, None);
+        sleep(Duration::from_secs(5)).await;
+        cluster.world.net.set_weather(Weather {
+            delay_ms: 100,
+            ..Weather::default()
+        });
+
+        // This owner lacks nothing, so no later pull is faster.
+        let pull = Request::Pull(Region {
+            db: Db(0),
+            partition: Partition(0),
+        });
+        let began = Instant::now();
+        let pulled = cluster.node(0).answer(cluster.node(3).me, pull).await;
+        let took = began.elapsed();
+        assert!(matches!(pulled, Response::Done), "{pulled:?}");
+        assert!(took > first_timeout.mul_f64(1.3), "{took:?}");
+
+        assert_eq!(outside(&cluster.world), 1);
+        cluster.revive(2);
+        sleep(10 * took).await;
+        assert_eq!(outside(&cluster.world), 0);
+        cluster.world.end();
+    });
 }

@@ -15,7 +15,7 @@ use redynamo::sim::config::Weather;
 use redynamo::sim::layouts::Operators;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
-use redynamo::sim::{Plant, SimConfig, World, check};
+use redynamo::sim::{SimConfig, World, check};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -44,10 +44,7 @@ fn node(world: &World, at: usize) -> Arc<Node> {
 
 /// Writes all keys again through the current members.
 async fn write(world: &World, round: usize) {
-    write_through(world, &world.members(), round).await;
-}
-
-async fn write_through(world: &World, members: &[usize], round: usize) {
+    let members = world.members();
     for key in 0..KEYS {
         let told = send(
             world,
@@ -327,54 +324,6 @@ fn a_change_goes_on_wherever_somebody_dies_in_the_middle() {
     });
 }
 
-/// Whether a member that was removed while it slept ends soon after it wakes up.
-fn hears_that_it_was_removed(plant: Option<Plant>) -> bool {
-    simulate(async {
-        let world = World::new(with_spares(4, 0), Rng::new(5), plant);
-        world.start_all();
-        assert!(world.settled(LONG).await);
-        write(&world, 1).await;
-        sleep(Duration::from_secs(2)).await;
-        world.set_paused(3, true);
-        sleep(Duration::from_secs(5)).await;
-        node(&world, 0)
-            .layout
-            .wish(&Wish::Remove(world.id(3)), true)
-            .unwrap();
-        while node(&world, 1)
-            .membership()
-            .settled()
-            .member(world.id(3))
-            .is_some()
-        {
-            sleep(Duration::from_millis(50)).await;
-        }
-        write_through(&world, &[0, 1, 2], 2).await;
-        // It wakes up, and hears of it only from those it turns to.
-        world.set_paused(3, false);
-        let told = send(&world, 3, "SET key:1 late").await;
-        assert!(
-            told.is_error() || send(&world, 0, "GET key:1").await == Reply::bulk("late"),
-            "{told:?}"
-        );
-        sleep(Duration::from_secs(2)).await;
-        let ends = node(&world, 3)
-            .members
-            .why_dismissed()
-            .is_some_and(|why| why.contains("was removed"));
-        world.end();
-        ends
-    })
-}
-
-#[test]
-fn a_node_removed_while_it_slept_is_not_listened_to() {
-    assert_eq!(
-        [None, Some(Plant::RemovedHeard)].map(hears_that_it_was_removed),
-        [true, false]
-    );
-}
-
 /// No node is ready while all wait for the lost one, so a node that is not ready must accept the removal.
 #[test]
 fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
@@ -410,9 +359,8 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
     });
 }
 
-/// Whether reads find what was written, at any node, while a cluster of single owners grows over
-/// slow links.
-fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
+#[test]
+fn reads_at_any_node_find_all_writes_while_a_cluster_of_sole_owners_grows_over_slow_links() {
     simulate(async {
         let config = SimConfig {
             operators: Operators {
@@ -421,9 +369,7 @@ fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
             },
             ..config(3, 1, 16)
         };
-        let world = World::new(config, Rng::new(1), plant);
-        world.start_all();
-        assert!(world.settled(LONG).await);
+        let world = started(config, 1).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
         world.net.set_weather(Weather {
@@ -436,8 +382,8 @@ fn finds_all_while_it_grows(plant: Option<Plant>) -> bool {
             .collect();
         let found = clients.join_all().await;
         world.end();
-        found.into_iter().all(|found| found)
-    })
+        assert_eq!(found, [true; KEYS]);
+    });
 }
 
 /// Reads a key at one node after the other, and now and then writes it.
@@ -462,59 +408,6 @@ async fn finds_its_own(world: Arc<World>, key: usize) -> bool {
         }
     }
     true
-}
-
-#[test]
-fn a_change_that_does_not_tell_new_owners_or_does_not_wait_for_them_misses_what_was_written() {
-    let plants = [
-        Plant::HeldInWordOnly,
-        Plant::NewOwnersUntold,
-        Plant::LayoutUnheard,
-    ];
-    assert!(finds_all_while_it_grows(None));
-    assert_eq!(
-        plants.map(|plant| finds_all_while_it_grows(Some(plant))),
-        [false; 3]
-    );
-}
-
-/// Whether all is found when a node dies right after a database of single owners got as many as all others. The list of owners
-/// stays as it was meanwhile.
-fn finds_all_with_more_owners(plant: Option<Plant>) -> bool {
-    simulate(async {
-        let mut config = config(3, 3, 16);
-        config.options.sync_interval = Duration::from_secs(3_600);
-        let world = World::new(config, Rng::new(1), plant);
-        world.start_all();
-        assert!(world.settled(LONG).await);
-        for own in [Some(1), None] {
-            node(&world, 0)
-                .layout
-                .wish(&Wish::ReplicasOf(Db(0), own), true)
-                .unwrap();
-            world.rests(LONG).await.unwrap();
-            if own.is_some() {
-                write(&world, 1).await;
-                all_is_well(&world).await;
-            }
-        }
-        world.crash(2, Crash::Kill);
-        sleep(Duration::from_secs(5)).await;
-        let mut found = true;
-        for key in 0..KEYS {
-            found &= send(&world, key % 2, &format!("GET key:{key}")).await == Reply::bulk("1");
-        }
-        world.end();
-        found
-    })
-}
-
-#[test]
-fn a_database_that_gets_more_owners_goes_to_those_who_owned_other_databases_once_they_hold_it() {
-    assert_eq!(
-        [None, Some(Plant::OrderAloneUnpulled)].map(finds_all_with_more_owners),
-        [true, false]
-    );
 }
 
 #[test]

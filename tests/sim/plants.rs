@@ -1,146 +1,177 @@
-//! Planted bugs: which of them the seeds show.
+//! Planted bugs: each is shown by a scenario, or by a search with a bound. [`proof`] says which.
 //!
-//! `REDYNAMO_BUG=Name,Other` looks for those alone, also for the elusive; `REDYNAMO_COUNT=n` counts for each bug how many of
-//! up to n seeds that can show it do, and asserts nothing:
-//! `REDYNAMO_COUNT=100 cargo test --release --test sim every_planted -- --nocapture`.
+//! `REDYNAMO_BUG=Name,Other` limits these tests to those bugs. `REDYNAMO_COUNT=n` measures their margins: a scenario then runs
+//! under n seeds, and a search counts how many of n seeds show the bug:
+//! `REDYNAMO_COUNT=100 cargo test --release --test sim plants:: -- --nocapture`.
+
+mod amnesia;
+mod deposal;
+mod ownership;
+mod quorums;
+mod scenario;
+pub mod search;
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use redynamo::base::rng::Rng;
-use redynamo::sim::{Choice, Plant, SimConfig};
+use redynamo::sim::{Plant, SimConfig};
 
-use super::campaign::{choice, run_watched};
+use self::scenario::Scenario;
 use super::number;
 
-/// Seeds among which a planted bug must be found.
-const SEEDS_TO_FIND: u64 = 1000;
+/// What shows a bug.
+enum Proof {
+    /// Many of the seeds that suit it do.
+    Search,
+    /// A scenario does. Few seeds do too, so its search is a long test.
+    ScenarioAndLongSearch(Scenario),
+    /// Only a scenario does: random faults hardly ever line up as the bug needs them.
+    Scenario(Scenario),
+}
 
-/// Seeds that are tried first for bugs that few seeds show. That only saves time: where one no longer does, the others are tried.
-const LIKELY: &[(Plant, u64)] = &[
-    (Plant::ClearUnheard, 420),
-    (Plant::WipeUnnoticed, 378),
-    (Plant::AmnesiaIgnored, 942),
-    (Plant::LayoutUnheard, 94),
-    (Plant::NewOwnersUntold, 254),
-    (Plant::OneNForAll, 1163),
-    (Plant::RemovedHeard, 191),
-    (Plant::BatchUnapplied, 81),
-    (Plant::PauseUnnoticed, 590),
-    (Plant::LeaseKeptOverLayouts, 378),
-    (Plant::TwoCoordinators, 901),
-    (Plant::SilenceIsConsent, 125),
-    (Plant::FormerOwnersForget, 119),
-    (Plant::HeldInWordOnly, 94),
-];
+fn proof(plant: Plant) -> Proof {
+    use Proof::{Scenario, ScenarioAndLongSearch as Both};
+    match plant {
+        Plant::SilenceIsConsent => Both(quorums::no_owner_answers),
+        Plant::RefusalIsConsent => Scenario(quorums::an_owner_refuses),
+        Plant::CountedTwice => Scenario(quorums::one_of_four_owners_answers),
+        Plant::BatchUnapplied => Both(quorums::one_owner_acknowledges_many_writes),
+        Plant::ClearUnheard => Both(quorums::the_coordinator_dies_after_a_flush),
+        Plant::OneNForAll => Both(quorums::a_sole_owner_dies),
+        Plant::RowsWithoutDeletions => Scenario(deposal::a_deposed_coordinator_reads),
 
-/// Bugs that the simulator does not show yet in so many seeds: its weather does not bring about what they take. They are
-/// no proof of anything, and stand here so that nobody takes them for one.
-const ELUSIVE: &[Plant] = &[
-    Plant::RefusalIsConsent,
-    Plant::CountedTwice,
-    Plant::ConflictUnheard,
-    Plant::ClaimsGrantedBlindly,
-    Plant::TermsForgotten,
-    Plant::BootUnnoticed,
-    // Shown by `layouts::a_database_that_gets_more_owners_goes_to_those_who_owned_other_databases_once_they_hold_it`: old owners
-    // soon give back what new ones lack, and others still have it until then.
-    Plant::OrderAloneUnpulled,
-    // Shown in `links`: by itself it only costs time.
-    Plant::OwnEyesOnly,
-    // Shown in `links` too. Two coordinators last only until a third node has been heard, and seeds seldom write just then.
-    Plant::DeposedUnheard,
-    // Shown by `reads::a_read_learns_of_a_deletion_that_its_coordinator_has_missed`.
-    Plant::RowsWithoutDeletions,
-];
+        Plant::WipeUnnoticed | Plant::AmnesiaIgnored => Both(amnesia::an_owner_loses_its_disk),
+        Plant::BootUnnoticed => Scenario(amnesia::an_owner_loses_unsynced_writes),
 
-#[test]
-fn every_planted_bug_is_caught() {
+        Plant::DeposedUnheard => Scenario(deposal::both_coordinators_grant_a_lock),
+        Plant::ConflictUnheard => Scenario(deposal::a_late_write_precedes_a_conditional_one),
+        Plant::ClaimsGrantedBlindly => Scenario(deposal::a_deposed_coordinator_deletes),
+        Plant::TermsForgotten => Scenario(deposal::the_granter_of_a_term_restarts),
+        Plant::TwoCoordinators => Both(deposal::both_coordinators_increment),
+        Plant::RowsUnasked => Both(deposal::a_deposed_coordinator_reads),
+        Plant::RepairByTime => Both(deposal::a_deposed_coordinator_reads_siblings),
+        Plant::CommandsWithoutEnd => Both(deposal::a_forwarded_command_arrives_late),
+        Plant::LeaseTooLong => Both(deposal::a_lease_holder_is_deposed),
+        Plant::OwnEyesOnly => Scenario(deposal::one_link_stays_broken),
+        Plant::PauseUnnoticed => Both(deposal::a_lease_holder_is_paused),
+        Plant::LeaseKeptOverLayouts => Both(deposal::a_lease_holder_is_deposed_in_a_new_layout),
+
+        Plant::HeldInWordOnly | Plant::FormerOwnersForget => {
+            Both(ownership::the_next_owner_cannot_pull)
+        }
+        Plant::NewOwnersUntold => Both(ownership::an_owner_dies_once_it_was_pulled_from),
+        Plant::LayoutUnheard => Both(ownership::an_owner_does_not_hear_that_it_was_replaced),
+        Plant::OrderAloneUnpulled => Scenario(ownership::a_database_gets_more_owners),
+        Plant::RemovedHeard => Both(ownership::a_paused_node_is_removed),
+
+        Plant::SupersededForgotten
+        | Plant::AcknowledgedUnapplied
+        | Plant::StandInCountsAsOwner
+        | Plant::ForwardedTwice
+        | Plant::RetriedBlindly
+        | Plant::ClockBeforeRows
+        | Plant::ClockAfterTrees
+        | Plant::SyncIgnoresDeletions
+        | Plant::TreesAlwaysEqual
+        | Plant::SyncedRowsStale
+        | Plant::PagesCutShort
+        | Plant::KeyRangesSkipped
+        | Plant::ClearReachesTooFar
+        | Plant::PulledInWordOnly
+        | Plant::PatchOverNothing
+        | Plant::SectorsUnwritten
+        | Plant::PartsMisplaced
+        | Plant::HintWithoutRows
+        | Plant::RowsForgottenWithoutClock
+        | Plant::DiskLies
+        | Plant::BatchTorn
+        | Plant::NotesForgotten
+        | Plant::DotsReused
+        | Plant::ScoresToldAsValues
+        | Plant::PlacesForgotten
+        | Plant::EndsUntold
+        | Plant::WaitBelievesAll
+        | Plant::ScansCutShort
+        | Plant::FewerOwnersUncompared
+        | Plant::ProxyUnanswered
+        | Plant::PagesTakenForAll
+        | Plant::RowsMisplaced
+        | Plant::ReapedUnasked
+        | Plant::JoinKeepsWeight
+        | Plant::DelayTakenForSkew
+        | Plant::RowsSoughtFromTheFirst => Proof::Search,
+    }
+}
+
+/// Checks every bug for which `check` has a result, on all cores, and prints the results.
+fn check_all(check: impl Fn(Plant) -> Option<Result<String, String>> + Sync) {
     let only = std::env::var("REDYNAMO_BUG").ok();
-    let count = number("REDYNAMO_COUNT").map(|most| most as usize);
-    let wanted = |plant: &&Plant| match &only {
-        Some(only) => only.split(',').any(|name| name == format!("{plant:?}")),
-        None => count.is_some() || !ELUSIVE.contains(plant),
+    let is_wanted = |plant: &&Plant| {
+        only.as_ref()
+            .is_none_or(|only| only.split(',').any(|name| name == format!("{plant:?}")))
     };
-    let plants: Vec<Plant> = Plant::ALL.iter().filter(wanted).copied().collect();
-    let next = AtomicUsize::new(0);
-    let missed = Mutex::new(Vec::new());
+    let plants = Mutex::new(Plant::ALL.iter().filter(is_wanted).copied());
+    let next = || plants.lock().unwrap().next();
+    let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                while let Some(plant) = plants.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    match count {
-                        Some(most) => println!("{}", count_seeds(*plant, most)),
-                        None if is_caught(*plant) => {}
-                        None => missed.lock().unwrap().push(*plant),
+                while let Some(plant) = next() {
+                    match check(plant) {
+                        Some(Ok(how)) => println!("{plant:?}: {how}"),
+                        Some(Err(why)) => {
+                            failures.lock().unwrap().push(format!("{plant:?}: {why}"))
+                        }
+                        None => {}
                     }
                 }
             });
         }
     });
-    let missed = missed.into_inner().unwrap();
-    assert!(
-        missed.is_empty(),
-        "not caught within {SEEDS_TO_FIND} seeds: {missed:?}"
-    );
+    let failures = failures.into_inner().unwrap();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// The seeds that can show a bug.
-fn seeds(plant: Plant) -> Vec<u64> {
-    // Of a thousand clusters hardly thirty could tell that one N holds for all databases.
-    let most = if plant == Plant::OneNForAll {
-        3 * SEEDS_TO_FIND
-    } else {
-        SEEDS_TO_FIND
-    };
-    (0..most)
-        .filter(|seed| plant.shows_in(&SimConfig::draw(&mut Rng::new(*seed))))
-        .collect()
+/// Searches for a bug, first among the seeds that suit it.
+fn search_suited(plant: Plant) -> Result<String, String> {
+    let suits = |config: &SimConfig| search::suits(plant, config);
+    search::find(plant, search::candidates(plant, suits))
 }
 
-/// What a seed says of a bug, if it shows it: a seed that fails anyhow shows nothing.
-fn shows(plant: Plant, seed: u64) -> Option<String> {
-    let collections = plant.is_about_collections();
-    let violations = |plant| {
-        let choice = Choice {
-            plant,
-            ..choice(collections)
-        };
-        run_watched(seed, &choice).violations
-    };
-    let violation = violations(Some(plant)).into_iter().next()?;
-    let line = violation.lines().next().unwrap_or_default().to_owned();
-    violations(None).is_empty().then_some(line)
-}
-
-/// Whether one of the seeds shows it.
-fn is_caught(plant: Plant) -> bool {
-    let mut seeds = seeds(plant);
-    seeds.sort_by_key(|seed| !LIKELY.contains(&(plant, *seed)));
-    for (tried, seed) in seeds.iter().enumerate() {
-        if let Some(line) = shows(plant, *seed) {
-            println!("{plant:?}: seed {seed}, after {tried}: {line}");
-            return true;
+#[test]
+fn scenarios_break_a_promise_only_with_their_planted_bug() {
+    let seeds = number("REDYNAMO_COUNT").unwrap_or(2);
+    check_all(|plant| match proof(plant) {
+        Proof::Scenario(run) | Proof::ScenarioAndLongSearch(run) => {
+            Some(scenario::check(run, plant, 0..seeds))
         }
-    }
-    println!("{plant:?}: not caught by any of {} seeds", seeds.len());
-    false
+        Proof::Search => None,
+    });
 }
 
-/// How many of the seeds show it, tried on up to `most` of them.
-fn count_seeds(plant: Plant, most: usize) -> String {
-    let seeds = seeds(plant);
-    let step = seeds.len().div_ceil(most.max(1)).max(1);
-    let tried: Vec<u64> = seeds.iter().copied().step_by(step).collect();
-    let shown: Vec<u64> = tried
-        .iter()
-        .copied()
-        .filter(|seed| shows(plant, *seed).is_some())
-        .collect();
-    let expected = seeds.len() * shown.len() / tried.len().max(1);
-    format!(
-        "{plant:?}: {} of {} tried, about {expected} of {SEEDS_TO_FIND}; {shown:?}",
-        shown.len(),
-        tried.len()
-    )
+#[test]
+fn seeds_show_every_planted_bug_that_has_no_scenario() {
+    check_all(|plant| matches!(proof(plant), Proof::Search).then(|| search_suited(plant)));
+}
+
+mod long {
+    use super::{Proof, check_all, proof, search, search_suited};
+
+    #[test]
+    #[ignore = "long: hundreds of seeds"]
+    fn seeds_also_show_planted_bugs_that_have_a_scenario() {
+        check_all(|plant| {
+            let is_rare = matches!(proof(plant), Proof::ScenarioAndLongSearch(_));
+            is_rare.then(|| search_suited(plant))
+        });
+    }
+
+    /// The seeds of an ordinary run, large and slow clusters among them.
+    #[test]
+    #[ignore = "long: hundreds of seeds"]
+    fn the_first_thousand_seeds_show_every_planted_bug_that_has_no_scenario() {
+        check_all(|plant| {
+            let seeds = search::ordinary(plant);
+            matches!(proof(plant), Proof::Search).then(|| search::find(plant, seeds))
+        });
+    }
 }

@@ -1,0 +1,298 @@
+//! Scenarios for bugs that show when a coordinator was deposed and does not know it: see rule 7 (terms) and
+//! rule 14 (read leases).
+//!
+//! Of three owners the first is deposed, the second succeeds it, and the third is in the quorums of both. Terms and conflicts
+//! guard against the same races, so each history is one that only the broken guard can stop.
+
+use std::time::Duration;
+
+use redynamo::base::id::{Db, Partition, Region};
+use redynamo::node::Wish;
+use redynamo::resp::Reply;
+use redynamo::resp::parts::{field, items};
+use redynamo::sim::SimConfig;
+use redynamo::sim::net::Cut;
+use tokio::time::sleep;
+
+use super::scenario::{Trial, Verdict, stall, without_syncs};
+use crate::ranked::{Cluster, STRICT, bulk};
+use crate::simulate;
+
+const FIRST: usize = 0;
+const SECOND: usize = 1;
+const THIRD: usize = 2;
+
+const REGION: Region = Region {
+    db: Db(0),
+    partition: Partition(0),
+};
+
+/// Longer than a message takes, with the commit that it waits for.
+const MOMENT: Duration = Duration::from_millis(150);
+
+/// Timeouts so long that the first owner suspects nothing while a history plays.
+fn slow_to_suspect() -> SimConfig {
+    let mut config = without_syncs(3);
+    config.options.peer_timeout = Duration::from_secs(3);
+    config.options.failure_timeout = Duration::from_secs(10);
+    config
+}
+
+/// Starts a cluster in which all owners have `k`.
+async fn with_old_value(trial: Trial, config: SimConfig) -> Cluster {
+    let cluster = trial.start(config).await;
+    let written = cluster.ask(FIRST, STRICT, "DYNAMO.WITH W 3 SET k old");
+    assert_eq!(written.await, Reply::ok());
+    sleep(Duration::from_secs(10)).await;
+    cluster
+}
+
+/// Stalls the first owner's links, and has the second take over at once.
+async fn depose(cluster: &Cluster) {
+    stall(cluster, [SECOND, THIRD]);
+    // An answer that is still on its way would be a sign of life.
+    sleep(Duration::from_millis(10)).await;
+    let first = cluster.node(FIRST).me;
+    for place in [SECOND, THIRD] {
+        cluster.node(place).gossip.lost(first);
+    }
+    let terms = &cluster.node(SECOND).coordinator.terms;
+    for _ in 0..1_000 {
+        if terms.is_authoritative(REGION.partition) {
+            return;
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+    panic!("the second owner does not take over");
+}
+
+/// Has the first owner begin a command, and only then lets it reach the third.
+async fn ask_deposed(cluster: &Cluster, words: &str) -> Reply {
+    let heal = async {
+        sleep(Duration::from_millis(1)).await;
+        cluster.part(FIRST, THIRD, None);
+    };
+    tokio::join!(cluster.ask(FIRST, STRICT, words), heal).0
+}
+
+/// Lets a write that the first owner has just begun reach the third, whose answers stay stalled.
+async fn deliver_unanswered(cluster: &Cluster) {
+    let (from, to) = (cluster.order[FIRST], cluster.order[THIRD]);
+    cluster.world.set_cut(from, to, None);
+    sleep(MOMENT).await;
+}
+
+pub fn both_coordinators_grant_a_lock(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        let taken = cluster.ask(SECOND, STRICT, "SET lock b NX").await;
+        assert_eq!(taken, Reply::ok());
+        if ask_deposed(&cluster, "SET lock a NX").await == Reply::ok() {
+            return Err("two clients hold one lock".into());
+        }
+        Ok(())
+    })
+}
+
+/// The successor has written nothing yet, so the third owner knows its term only from the claim. A deletion leaves no version
+/// that could be in conflict.
+pub fn a_deposed_coordinator_deletes(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        let taken = ask_deposed(&cluster, "GETDEL k").await;
+        cluster.kill(FIRST);
+        let taken_again = cluster.ask(SECOND, STRICT, "GETDEL k").await;
+        if [taken, taken_again] == [bulk("old"), bulk("old")] {
+            return Err("two GETDELs, one after the other, return the same value".into());
+        }
+        Ok(())
+    })
+}
+
+/// The successor deletes a value and dies, so only the third owner's disk has its term.
+pub fn the_granter_of_a_term_restarts(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        assert_eq!(cluster.ask(SECOND, STRICT, "DEL k").await, Reply::Int(1));
+        cluster.kill(SECOND);
+        cluster.kill(THIRD);
+        cluster.revive(THIRD);
+        if ask_deposed(&cluster, "GETSET k new").await == bulk("old") {
+            return Err("GETSET returns a value whose deletion was acknowledged".into());
+        }
+        Ok(())
+    })
+}
+
+/// The deposed coordinator's write reaches the third owner after the successor has pulled from it, and under an older term, so
+/// nothing deposes the successor. Fields, unlike strings, are not removed as deposed afterwards.
+pub fn a_late_write_precedes_a_conditional_one(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        // Of two values reads show the one with the later stamp. This skew is within the limit.
+        cluster.world.set_clock(cluster.order[FIRST], 400);
+        let die = async {
+            deliver_unanswered(&cluster).await;
+            cluster.kill(FIRST);
+        };
+        tokio::join!(cluster.ask(FIRST, STRICT, "HSETNX h owner a"), die);
+        let taken = cluster.ask(SECOND, STRICT, "HSETNX h owner b").await;
+        let owner = cluster.insist(SECOND, STRICT, "HGET h owner").await;
+        if taken == Reply::Int(1) && owner != bulk("b") {
+            return Err(format!("HSETNX has set the field, and it holds {owner:?}"));
+        }
+        Ok(())
+    })
+}
+
+/// The successor counts the deposed coordinator's increment before that one learns of its deposal.
+pub fn both_coordinators_increment(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        let count_on = async {
+            deliver_unanswered(&cluster).await;
+            assert_eq!(cluster.ask(SECOND, STRICT, "GET n").await, bulk("1"));
+            assert_eq!(cluster.ask(SECOND, STRICT, "INCR n").await, Reply::Int(2));
+            cluster.part(FIRST, THIRD, None);
+        };
+        let (number, ()) = tokio::join!(cluster.ask(FIRST, STRICT, "INCR n"), count_on);
+        if number == Reply::Int(2) {
+            return Err("two increments return the same number".into());
+        }
+        Ok(())
+    })
+}
+
+/// The deposed coordinator still has a value that the successor has deleted.
+pub fn a_deposed_coordinator_reads(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        assert_eq!(cluster.ask(SECOND, STRICT, "DEL k").await, Reply::Int(1));
+        if ask_deposed(&cluster, "GET k").await == bulk("old") {
+            return Err("a read returns a value whose deletion was acknowledged".into());
+        }
+        Ok(())
+    })
+}
+
+pub fn a_deposed_coordinator_reads_siblings(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        depose(&cluster).await;
+        for words in ["DYNAMO.PUT r - a", "DYNAMO.PUT r - b"] {
+            assert!(!cluster.ask(SECOND, STRICT, words).await.is_error());
+        }
+        let read = ask_deposed(&cluster, "DYNAMO.GET r").await;
+        if !read.is_error() && items(field(&read, "siblings")).len() != 2 {
+            return Err("a read misses one of two acknowledged siblings".into());
+        }
+        Ok(())
+    })
+}
+
+/// The command waits in a link until long after its client was told UNKNOWN.
+pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, without_syncs(3)).await;
+        stall(&cluster, [SECOND]);
+        assert!(cluster.ask(SECOND, STRICT, "SET k late").await.is_error());
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(
+            cluster.insist(FIRST, STRICT, "SET k new").await,
+            Reply::ok()
+        );
+        cluster.part(FIRST, SECOND, None);
+        sleep(Duration::from_secs(2)).await;
+        if cluster.insist(FIRST, STRICT, "GET k").await != bulk("new") {
+            return Err("a command that was given up replaces a later write".into());
+        }
+        Ok(())
+    })
+}
+
+/// Terms keep two coordinators exact, so no reply is wrong. But they depose each other with every write, and a deposed write
+/// that returns the value which it replaced is answered with UNKNOWN.
+pub fn one_link_stays_broken(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_old_value(trial, without_syncs(3)).await;
+        cluster.part(FIRST, SECOND, Some(Cut::Refuse));
+        sleep(Duration::from_secs(10)).await;
+        // The second owner has coordinated until it heard from the third. This write takes the term back.
+        assert_eq!(cluster.ask(FIRST, STRICT, "SET k old").await, Reply::ok());
+        for place in [FIRST, SECOND].into_iter().cycle().take(20) {
+            let reply = cluster.ask(place, STRICT, "GETSET k new").await;
+            if reply.is_error() {
+                return Err(format!("a node that reaches W owners replies {reply:?}"));
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Reads until the first owner holds leases.
+async fn read_until_leased(cluster: &Cluster) {
+    for _ in 0..1_000 {
+        assert_eq!(cluster.ask(FIRST, STRICT, "GET k").await, bulk("old"));
+        if cluster.node(FIRST).coordinator.leases.hold(REGION) {
+            return;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    panic!("the coordinator gets no leases");
+}
+
+/// The successor replaces the value, and the first owner goes on if it was paused.
+async fn leases_end_in_time(cluster: &Cluster) -> Verdict {
+    depose(cluster).await;
+    assert_eq!(cluster.ask(SECOND, STRICT, "SET k new").await, Reply::ok());
+    cluster.world.set_paused(cluster.order[FIRST], false);
+    if cluster.ask(FIRST, STRICT, "GET k").await == bulk("old") {
+        return Err("a read under leases returns a value that was replaced".into());
+    }
+    Ok(())
+}
+
+/// A coordinator gets leases only from owners that it has pulled from, so these clusters sync.
+async fn with_leases(trial: Trial) -> Cluster {
+    let mut config = slow_to_suspect();
+    config.options.sync_interval = Duration::from_secs(1);
+    let cluster = with_old_value(trial, config).await;
+    read_until_leased(&cluster).await;
+    cluster
+}
+
+pub fn a_lease_holder_is_deposed(trial: Trial) -> Verdict {
+    simulate(async { leases_end_in_time(&with_leases(trial).await).await })
+}
+
+pub fn a_lease_holder_is_paused(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_leases(trial).await;
+        cluster.world.set_paused(cluster.order[FIRST], true);
+        leases_end_in_time(&cluster).await
+    })
+}
+
+/// Another database gets another N, which leaves the owners of this one as they are.
+pub fn a_lease_holder_is_deposed_in_a_new_layout(trial: Trial) -> Verdict {
+    simulate(async {
+        let cluster = with_leases(trial).await;
+        // The change waits for the third owner, and so lasts long enough for the bug to notice it.
+        stall(&cluster, [THIRD]);
+        let wish = Wish::ReplicasOf(Db(1), Some(2));
+        cluster.node(FIRST).layout.wish(&wish, true).unwrap();
+        sleep(Duration::from_secs(1)).await;
+        cluster.part(FIRST, THIRD, None);
+        cluster.world.rests(Duration::from_secs(60)).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        read_until_leased(&cluster).await;
+        sleep(Duration::from_secs(1)).await;
+        leases_end_in_time(&cluster).await
+    })
+}

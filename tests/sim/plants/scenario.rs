@@ -1,0 +1,87 @@
+//! What scenarios of planted bugs share: how they are run, and the check for a lost write.
+//!
+//! A scenario is a directed history. It returns the promise that was broken, and panics if the history did not go as planned.
+//! It must end the same way under every seed, so that it does not depend on the order of tasks.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
+use redynamo::sim::{Plant, SimConfig};
+use tokio::time::sleep;
+
+use crate::ranked::{Cluster, STRICT};
+use crate::scenarios::{config, started_with};
+
+/// A bug that only a final check of seeds consults. Planting most bugs turns batches and leases off, so a run with this one
+/// tells the effects of a bug from the effects of planting it.
+const INERT: Plant = Plant::JoinKeepsWeight;
+
+/// How a promise was broken, if one was.
+pub type Verdict = Result<(), String>;
+
+pub type Scenario = fn(Trial) -> Verdict;
+
+/// One run of a scenario.
+#[derive(Debug, Clone, Copy)]
+pub struct Trial {
+    pub plant: Option<Plant>,
+    pub seed: u64,
+}
+
+impl Trial {
+    /// Starts a cluster of one partition.
+    pub async fn start(self, config: SimConfig) -> Cluster {
+        Cluster::in_world(started_with(config, self.seed, self.plant).await).await
+    }
+}
+
+/// Checks that under each seed a scenario breaks a promise with the bug, and none without it.
+pub fn check(scenario: Scenario, plant: Plant, seeds: Range<u64>) -> Result<String, String> {
+    let mut sound = vec![None];
+    if !plant.is_about_streams_or_leases() {
+        sound.push(Some(INERT));
+    }
+    let mut broken = String::new();
+    for seed in seeds {
+        for plant in sound.iter().copied() {
+            scenario(Trial { plant, seed })
+                .map_err(|why| format!("seed {seed} fails without the bug: {why}"))?;
+        }
+        let plant = Some(plant);
+        broken = scenario(Trial { plant, seed })
+            .err()
+            .ok_or(format!("seed {seed} breaks no promise"))?;
+    }
+    Ok(broken)
+}
+
+/// `owners` nodes that own one partition. No periodic sync repairs what the scenario has arranged.
+pub fn without_syncs(owners: u8) -> SimConfig {
+    let mut config = config(owners.into(), owners, 1);
+    config.options.sync_interval = Duration::from_secs(3_600);
+    config
+}
+
+/// Holds back all messages between the coordinator and these nodes.
+pub fn stall(cluster: &Cluster, places: impl IntoIterator<Item = usize>) {
+    for place in places {
+        cluster.part(0, place, Some(Cut::Stall));
+    }
+}
+
+/// Reads `k` at one node after the other for ten seconds. Each read must fail, or return `expected`.
+pub async fn reads_show(cluster: &Cluster, expected: &Reply) -> Verdict {
+    let is_up = |place: &usize| cluster.world.node(cluster.order[*place]).is_some();
+    for place in (0..cluster.order.len()).filter(is_up).cycle().take(100) {
+        let read = cluster.ask(place, STRICT, "GET k").await;
+        if !read.is_error() && read != *expected {
+            return Err(format!(
+                "a read returns {read:?}, although {expected:?} was acknowledged"
+            ));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
