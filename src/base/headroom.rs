@@ -5,8 +5,10 @@
 //! that is not there. Work that only passes over rows does not grow, and is never refused.
 //!
 //! Memory belongs to the process and not to a node, so there is one [`HEADROOM`]. Until a server gives it a limit
-//! everything fits, as in the simulator.
+//! everything fits. A thread that simulates a cluster [has its own](Headroom::separate_this_thread).
 
+use std::cell::Cell;
+use std::ops::Deref;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -16,7 +18,26 @@ use super::budget::NO_MEMORY;
 pub const STEP: usize = 64 << 10;
 
 /// The headroom of this process.
-pub static HEADROOM: Headroom = Headroom::new();
+pub static HEADROOM: CurrentHeadroom = CurrentHeadroom;
+
+static OF_PROCESS: Headroom = Headroom::new();
+
+thread_local! {
+    static CURRENT: Cell<&'static Headroom> = const { Cell::new(&OF_PROCESS) };
+}
+
+/// Leads to the headroom that the calling thread goes by.
+#[derive(Debug)]
+pub struct CurrentHeadroom;
+
+impl Deref for CurrentHeadroom {
+    type Target = Headroom;
+
+    #[inline]
+    fn deref(&self) -> &Headroom {
+        CURRENT.get()
+    }
+}
 
 /// What the system and the allocator say.
 #[derive(Debug, Clone, Copy)]
@@ -57,6 +78,13 @@ impl Headroom {
             gauge: OnceLock::new(),
             limit: AtomicUsize::new(usize::MAX),
             claimed: AtomicUsize::new(0),
+        }
+    }
+
+    /// Gives the calling thread a headroom of its own for good, without a limit, unless it has one.
+    pub fn separate_this_thread() {
+        if std::ptr::eq(CURRENT.get(), &OF_PROCESS) {
+            CURRENT.set(Box::leak(Box::new(Headroom::new())));
         }
     }
 
@@ -199,7 +227,6 @@ impl Drop for Growth {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
 
     use super::*;
 

@@ -13,6 +13,7 @@ use super::key_summary::KeySummary;
 use super::payload::Payload;
 use super::text::Text;
 use crate::base::codec::{Decoded, Reader, put_varint};
+use crate::base::invariant::enforce;
 
 /// One version of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -381,6 +382,10 @@ impl Cell {
 
     /// Appends the cell as it is stored.
     pub fn put_stored(&self, out: &mut impl BufMut) {
+        enforce!(
+            self.dots().is_sorted_by(|a, b| a < b),
+            "the dots of a row do not ascend"
+        );
         put_versions(out, &self.versions);
         if let Some(summary) = &self.summary {
             summary.put(out);

@@ -7,6 +7,7 @@ use smallvec::SmallVec;
 use super::dot::Dot;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
+use crate::base::invariant::{check, enforce};
 
 /// Inclusive, ascending, neither touching nor overlapping.
 type Intervals = SmallVec<[(u64, u64); 1]>;
@@ -64,6 +65,7 @@ impl Clock {
                     .for_each(|(low, high)| _ = self.add_interval(*actor, *low, *high)),
             }
         }
+        check!(self.covers(other), "a join has left out dots");
     }
 
     /// Its dots that are not in `other`.
@@ -158,6 +160,11 @@ impl Clock {
         for (actor, intervals) in &self.actors {
             out.put_u64(actor.0);
             put_varint(out, intervals.len() as u64);
+            // Anything else could not be read again.
+            enforce!(
+                is_in_order(intervals),
+                "the intervals of actor {actor} are out of order"
+            );
             let mut last = 0;
             for (low, high) in intervals {
                 put_varint(out, low - last);
@@ -179,6 +186,13 @@ impl Clock {
         }
         Ok(clock)
     }
+}
+
+/// Whether there are intervals, and they ascend without touching.
+fn is_in_order(intervals: &[(u64, u64)]) -> bool {
+    !intervals.is_empty()
+        && intervals.iter().all(|(low, high)| low <= high)
+        && intervals.is_sorted_by(|before, after| before.1.saturating_add(1) < after.0)
 }
 
 fn read_intervals(reader: &mut Reader) -> Decoded<Intervals> {

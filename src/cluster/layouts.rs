@@ -13,6 +13,7 @@ use super::change::{Course, LayoutChange, LayoutStep, Present};
 use super::member::{Member, MemberState, Membership};
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition};
+use crate::base::invariant::check;
 use crate::ring::{Layout, LayoutMember, Replicas, plan};
 
 /// What was decided about layouts.
@@ -76,6 +77,8 @@ pub struct InForce {
 impl Layouts {
     /// Merges the later decisions that another node knows.
     pub(super) fn merge(&mut self, other: &Layouts) {
+        let version = |layouts: &Layouts| layouts.settled.as_ref().map(|layout| layout.version());
+        let before = version(self);
         // Of two first ones, made while members were still coming, the larger counts.
         let order =
             |layout: &Arc<Layout>| (layout.version(), layout.members().len(), layout.hash());
@@ -84,6 +87,11 @@ impl Layouts {
         {
             self.settled.clone_from(&other.settled);
         }
+        // See rule 5 (ownership change).
+        check!(
+            version(self) >= before.max(version(other)),
+            "the layout in force goes back"
+        );
         // A change that does not follow what is in force is over, or was beaten.
         let settled = self.settled.as_ref().map(|layout| layout.hash());
         let follows = |change: &LayoutChange| Some(change.next.parent()) == settled;

@@ -28,6 +28,7 @@ use super::text::ReadText;
 use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
 use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
+use crate::base::invariant::{self, check};
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, ContextError, Sealer};
 use crate::causality::counter::{Seen, seen_by_replacing, seen_in, seen_over, share_of};
@@ -464,6 +465,9 @@ impl<'a> Draft<'a> {
 
     /// What changed, and the last counter that was given.
     pub fn finish(self) -> (SmallVec<[Changed; 1]>, u64) {
+        if invariant::is_checking() {
+            self.rows.iter().for_each(|row| row.check(&self.context));
+        }
         let changed = self
             .rows
             .into_iter()
@@ -587,6 +591,54 @@ impl<'a> Draft<'a> {
 const FEW: usize = 16;
 
 impl Row {
+    /// Checks that the row's delta will make of other replicas' rows what the draft made of this one.
+    fn check(&self, context: &DraftContext) {
+        let DraftContext {
+            actor,
+            counter,
+            forgot,
+            ..
+        } = *context;
+        let is_issued = |dot: &Dot| dot.actor == actor && dot.counter <= counter;
+        check!(
+            self.made.iter().all(is_issued) && self.made.is_sorted_by(|a, b| a < b),
+            "a draft at {actor}:{counter} made {:?}",
+            self.made
+        );
+        for dot in self.before.dots().filter(|dot| !self.cell.holds(*dot)) {
+            check!(
+                self.superseded.contains(&dot),
+                "{dot} left its row, and is not named as superseded"
+            );
+        }
+        for dot in &self.superseded {
+            check!(
+                !self.cell.holds(*dot),
+                "{dot} is named as superseded, and stays"
+            );
+            // See rule 8 (client contexts).
+            check!(
+                dot.actor != actor || is_issued(dot),
+                "{dot} is superseded before it was issued"
+            );
+        }
+        let versions = self.cell.versions().iter();
+        for version in versions.filter(|version| !self.before.holds(version.dot)) {
+            let dot = version.dot;
+            check!(
+                self.made.contains(&dot),
+                "{dot} entered its row, and is not named as new"
+            );
+            // See rule 3 (counters).
+            if let Some((share, _)) = share_of(version).filter(|(share, _)| *share != dot) {
+                check!(
+                    share.actor == actor && share.counter > forgot,
+                    "{dot} extends share {share}, of which others may know more"
+                );
+            }
+        }
+    }
+
     fn finish(self) -> Changed {
         let Row {
             key,

@@ -13,6 +13,7 @@ use super::name::{HASH_BYTES, name_of};
 use super::row::RowKey;
 use super::score::{SCORE_BYTES, place_of};
 use super::visible::Visible;
+use crate::base::invariant::check;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::counter::{Seen, seen_in, share_of};
 use crate::causality::key_summary::{KeySummary, KindSummary};
@@ -68,6 +69,23 @@ pub fn summarize(
         let part = summary.part_mut(kind);
         move_row(part, *tag, called(row), &before, &after);
         part.digest ^= digest_of(&hash, row, &before) ^ digest_of(&hash, row, &after);
+    }
+    for part in &summary.parts {
+        let KindSummary {
+            rows,
+            count,
+            side,
+            shares,
+            ending,
+            digest,
+            ..
+        } = *part;
+        check!(
+            (count + side).max(shares).max(ending) <= rows,
+            "a key summary counts more than its {rows} rows"
+        );
+        // See rule 9 (digests).
+        check!(rows > 0 || digest == 0, "a key without rows has a digest");
     }
     summary.parts.retain(|part| part.rows > 0);
     Some(summary)
@@ -241,7 +259,13 @@ impl Adds {
 
 /// What a row's change makes of its part, but for the digest.
 pub(super) fn move_row(part: &mut KindSummary, tag: Tag, name: &[u8], before: &Cell, after: &Cell) {
-    let moved = |count: u64, old: u64, new: u64| (count + new).saturating_sub(old);
+    let moved = |count: u64, old: u64, new: u64| {
+        check!(
+            count >= old,
+            "a row leaves a key summary that has not counted it"
+        );
+        (count + new).saturating_sub(old)
+    };
     let (old, new) = (Adds::of(tag, before), Adds::of(tag, after));
     part.rows = moved(
         part.rows,

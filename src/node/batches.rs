@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::Node;
 use super::answer::{Answer, now};
 use crate::base::id::NodeId;
+use crate::base::invariant::check;
 use crate::metrics;
 use crate::peer::{Acknowledgement, ChangeBatch, Exception, Request, Response};
 use crate::storage::Ticket;
@@ -58,6 +59,15 @@ impl Node {
         } = outcome;
         exceptions.sort_unstable_by_key(|(number, _)| *number);
         let count = changes.len() as u32;
+        // The sender takes a change without an exception for stored.
+        check!(
+            exceptions
+                .iter()
+                .map(|(number, _)| *number)
+                .chain([count])
+                .is_sorted_by(|a, b| a < b),
+            "the exceptions of a batch of {count} are {exceptions:?}"
+        );
         let acknowledgement = Acknowledgement { count, exceptions };
         let stored = self.stored(ticket, Response::UpTo(acknowledgement));
         let note = move |_: &Response| {

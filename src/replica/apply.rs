@@ -16,12 +16,14 @@ use smallvec::SmallVec;
 
 use self::storing::put;
 use super::cache::ranks::Moved;
+use super::doubt::version_names_unissued;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
 use super::pages::{PageChanges, may_be_paged};
 use super::region::{RegionState, difference, leaf_of, record_key};
 use super::{Applied, Intake, Replica};
 use crate::base::id::Region;
+use crate::base::invariant::{self, check, enforce};
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::{Cell, Clock, Dot, Known, RowChange, Version};
 use crate::metrics;
@@ -59,6 +61,20 @@ impl Replica {
         counter: u64,
         fan_out: Option<bool>,
     ) -> Result<(Delta, Ticket), Fault> {
+        // See rule 6 (amnesia): no dot is issued twice.
+        let last = state.dot(state.counter);
+        enforce!(
+            counter >= last.counter,
+            "{region} counts back from {last} to {counter}"
+        );
+        enforce!(
+            counter == last.counter || state.clock.highest(last.actor) <= last.counter,
+            "{region} issues dots after {last}, and has seen later ones"
+        );
+        check!(
+            counter == last.counter || counter <= self.identity.ceiling(),
+            "{region} issues {counter}, beyond its lease"
+        );
         let mut gained = Gained::default();
         gained.extend((state.counter + 1..=counter).map(|n| state.dot(n)));
         let mut delta = Delta::new(region);
@@ -172,6 +188,16 @@ impl Replica {
         if !row_update.is_empty() || !gained.is_empty() || hint.is_some() {
             self.pass(state, delta.region, row_update, gained, hint)?;
         }
+        // An acknowledgement says that the effects of all these dots are here.
+        check!(
+            delta.rows.iter().all(|(_, change)| {
+                let new = change.new.iter().map(|version| &version.dot);
+                new.chain(&change.superseded)
+                    .all(|dot| state.clock.contains(*dot))
+            }),
+            "{} has applied a delta, and lacks a dot of it",
+            delta.region
+        );
         // A known delta gets a ticket too: it may not be committed yet.
         Ok(Applied {
             ticket: state.last,
@@ -232,9 +258,14 @@ impl Replica {
         &self,
         region: Region,
         row: &Bytes,
-        versions: impl Iterator<Item = &'v Version>,
+        versions: impl Iterator<Item = &'v Version> + Clone,
     ) -> Result<(), Fault> {
         let mut state = self.regions.lock(region);
+        self.identity.refuse_unissued(&state, || {
+            versions
+                .clone()
+                .any(|version| version_names_unissued(&state, version))
+        })?;
         let before = self.rows(&state).head(row)?;
         let mut after = Cell::clone(&before);
         let mut gained = Gained::default();
@@ -312,6 +343,15 @@ impl Replica {
         state: &mut RegionState,
         region: Region,
     ) -> Result<Ticket, Fault> {
+        // Half of a reservation's work may be stored, and would be missing from this record.
+        check!(
+            state.fence.is_none(),
+            "{region} is recorded during a reservation"
+        );
+        check!(
+            state.clock.highest(state.dot(0).actor) <= state.counter,
+            "the clock of {region} has own dots that were not issued"
+        );
         let record = Change::put(Space::Clocks, record_key(region), state.record());
         let ticket = self.intake.submit([record], &[])?;
         (state.noted, state.last) = (false, ticket);
@@ -325,7 +365,7 @@ impl Replica {
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
         self.taps.note_clear(region, || self.stored_rows(region));
-        let mut all = state.clear.take().unwrap_or_default();
+        let mut all = state.clear.clone().unwrap_or_default();
         all.join(clear);
         state.syncs_in_flight.note_gone(clear);
         state.set_clear(Some(all));
@@ -398,6 +438,9 @@ impl Replica {
         gained: Gained,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
+        if invariant::is_checking() {
+            check_updates(state, region, &row_update, &gained);
+        }
         if self.taps.any() {
             self.taps
                 .note_rows(&mut self.rows(state), region, &row_update);
@@ -488,6 +531,7 @@ impl Replica {
             self.page(state, &mut pages, (&row, None), &mut cell)?;
             let changes = pages.changes().chain([put(row.clone(), &cell)]);
             let ticket = self.intake.submit(changes, &[])?;
+            state.last = ticket;
             self.pages.submitted(pages, ticket);
             state.note_row(row.clone(), &cell, ticket, self.committer.committed());
             self.row_cache.put(&row, cell, ticket);
@@ -536,6 +580,32 @@ impl Replica {
             cell,
         );
         state.count(token, &Cell::default(), cell);
+    }
+}
+
+/// Checks that rows and clock change together: a version that is not in the clock could never be deleted, and a dot that is
+/// there too early deletes its version everywhere.
+fn check_updates(state: &RegionState, region: Region, updates: &[RowUpdate], gained: &[Dot]) {
+    for dot in gained {
+        check!(!state.clock.contains(*dot), "{region} gains {dot} twice");
+    }
+    let mut gained = Gained::from_slice(gained);
+    gained.sort_unstable();
+    for RowUpdate { before, after, .. } in updates {
+        for dot in after.dots().filter(|dot| !before.holds(*dot)) {
+            check!(
+                gained.binary_search(&dot).is_ok() || state.clock.contains(dot),
+                "{dot} enters a row of {region}, and not its clock"
+            );
+            // See rule 2 (range tombstones).
+            check!(
+                !state
+                    .clear
+                    .as_ref()
+                    .is_some_and(|clear| clear.contains(dot)),
+                "{dot} enters a row of {region} after it was cleared"
+            );
+        }
     }
 }
 

@@ -61,7 +61,8 @@ pub(super) fn peer_names_unissued(state: &RegionState, cell: &Cell, peer: Known<
         || clock_names_unissued(state, peer)
 }
 
-fn version_names_unissued(state: &RegionState, version: &Version) -> bool {
+/// Whether a version names an unissued dot.
+pub(super) fn version_names_unissued(state: &RegionState, version: &Version) -> bool {
     let unissued = |dot: Dot| state.is_unissued(dot);
     let seen_unissued = |seen: &Seen| {
         let mut stood = seen

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use super::intake::{Intake, IntakeGate};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition};
+use crate::base::invariant::check;
 use crate::metrics;
 use crate::model::delta::read_region;
 use crate::model::{Delta, Fault};
@@ -263,6 +264,11 @@ impl Inner {
             .take(1)
             .for_each(|count| *count += 1);
         let queue = self.owners.entry(owner).or_default();
+        // Delivery goes on after the last number that it has read.
+        check!(
+            queue.entries.back().is_none_or(|last| last.number < number),
+            "hint {number} for {owner} is out of order"
+        );
         queue.last = number;
         queue.entries.push_back(Entry {
             number,
@@ -303,6 +309,11 @@ impl Inner {
         while queue.entries.front().is_some_and(|entry| entry.gone) {
             queue.entries.pop_front();
         }
+        let HintStats { count, bytes, .. } = queue.stats;
+        check!(
+            queue.entries.is_empty() == (count == 0) && (count == 0) == (bytes == 0),
+            "{count} hints of {bytes} bytes are counted for {owner}, and others are kept"
+        );
         queue.stats.oldest_ms = queue.entries.front().map_or(0, |entry| entry.ms);
     }
 }

@@ -32,6 +32,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::codec::{DecodeError, Decoded, Reader};
 use crate::base::id::ActorId;
+use crate::base::invariant::enforce;
 use crate::model::Fault;
 use crate::storage::{Change, Durability, Fingerprint, Space, Store, StoreError};
 
@@ -212,6 +213,11 @@ impl Identity {
         life.actor == actor && !life.doubted.swap(true, Ordering::AcqRel)
     }
 
+    /// The counter up to which the lease on disk allows dots.
+    pub(super) fn ceiling(&self) -> u64 {
+        self.life().ceiling.load(Ordering::Acquire)
+    }
+
     /// Refuses dots that `actor` may not give.
     pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
         let life = self.life();
@@ -338,6 +344,11 @@ impl Identity {
     }
 
     fn mark(&self, life: &ActorLife, ceiling: u64) -> Mark {
+        // The next life starts above this ceiling, and would otherwise issue dots again.
+        enforce!(
+            ceiling >= self.ceiling().max(life.floor),
+            "the dot lease falls to {ceiling}"
+        );
         Mark {
             actor: life.actor,
             ceiling,

@@ -18,6 +18,7 @@
 
 mod apply;
 mod arrivals;
+mod audit;
 mod backup;
 mod cache;
 mod clock_notes;
@@ -48,6 +49,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use crate::base::id::{ActorId, NodeId, Region};
+use crate::base::invariant;
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Known, Moment, RowAnswer, RowChange, Stamp};
 use crate::model::compact::CompactLimits;
@@ -224,15 +226,19 @@ impl Replica {
         self.policy.set(policy);
     }
 
-    /// Applies a waiting sync policy and renews the dot lease. Blocks on the disk. Call it a few
-    /// times a second.
+    /// Applies a waiting sync policy, renews the dot lease, and audits some rows if invariants are checked. Blocks on the
+    /// disk. Call it a few times a second.
     pub fn tend(&self) -> Result<(), StoreError> {
         self.policy.tend()?;
         let farthest = self
             .regions()
             .filter_map(|region| Some(self.regions.existing_beside(region)?.counter))
             .max();
-        self.identity.renew(farthest.unwrap_or_default())
+        self.identity.renew(farthest.unwrap_or_default())?;
+        if invariant::is_checking() {
+            self.audit();
+        }
+        Ok(())
     }
 
     /// Bytes of rows kept in memory, as weighed.

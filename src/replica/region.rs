@@ -21,6 +21,7 @@ use super::reclaim::expiry_index::{ExpiryIndex, end_of};
 use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
+use crate::base::invariant::{check, enforce};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Payload, RowChange};
 use crate::model::delta::put_region;
 use crate::model::look::{kind_of_head, next_end_of_head};
@@ -71,6 +72,8 @@ pub struct RegionState {
     pub pending: RefCell<PendingRows>,
     /// The rows at the ends of some collections. Reads fill it.
     pub queue_ends: RefCell<QueueEndCache>,
+    /// What the [audit](super::audit) knows of the region.
+    pub(super) audited: Audited,
     /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
     pub ranks: RefCell<Ranks>,
     /// The ticket of the region's last change. Once that is committed, the store has the whole
@@ -88,6 +91,17 @@ pub struct RegionState {
     pub(super) effort: Effort,
     /// The keys that this state stands for while some are [reserved](super::reservation).
     pub(super) fence: Option<Fence>,
+}
+
+/// Whether a region's rows were compared with what is derived from them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Audited {
+    #[default]
+    Never,
+    /// When this was its last change.
+    At(Ticket),
+    /// It has too many rows for that.
+    TooLarge,
 }
 
 /// Which keys a state stands for.
@@ -230,6 +244,16 @@ impl RegionState {
 
     /// Replaces the clear that is kept.
     pub fn set_clear(&mut self, clear: Option<Clock>) {
+        // See rule 2 (range tombstones).
+        if let Some(former) = &self.clear {
+            match &clear {
+                Some(clear) => check!(clear.covers(former), "a range tombstone shrinks"),
+                None => enforce!(
+                    self.hidden_until.is_none() && self.clock.covers(former),
+                    "a range tombstone goes while it still hides something"
+                ),
+            }
+        }
         self.under = clear.as_ref().map_or(0, |clear| {
             let mut raw = Vec::new();
             clear.put(&mut raw);
@@ -318,6 +342,7 @@ impl RegionState {
             has_pages: self.has_pages,
             effort: Effort::default(),
             fence: None,
+            audited: Audited::Never,
         }
     }
 
@@ -329,13 +354,27 @@ impl RegionState {
 
     /// Takes in a state that was split off when the counts were `before`.
     pub fn rejoin(&mut self, part: &mut RegionState, before: &Tally) {
+        // Whatever concerns the whole region waits for a reservation.
+        check!(
+            (self.incarnation, self.under) == (part.incarnation, part.under),
+            "a region was dropped or cleared during a reservation"
+        );
+        check!(
+            self.actor != part.actor || self.counter >= part.counter,
+            "a reservation issued dots that were not set aside"
+        );
         self.clock.join(&part.clock);
         if part.learned != NOTHING_LEARNED {
             self.learn();
         }
         self.tree.toggle_all(&part.tree);
         let count = |of: fn(&Tally) -> u64| {
-            (of(&self.counts) + of(&part.counts)).saturating_sub(of(before))
+            let sum = of(&self.counts) + of(&part.counts);
+            check!(
+                sum >= of(before),
+                "a reservation removed rows that were not counted"
+            );
+            sum.saturating_sub(of(before))
         };
         self.counts = Tally {
             keys: count(|it| it.keys),
@@ -570,6 +609,10 @@ pub fn makes_siblings(before: &Cell, after: &Cell) -> bool {
 }
 
 fn moved(count: u64, old: bool, new: bool) -> u64 {
+    check!(
+        count > 0 || !old,
+        "a key leaves a region that has not counted it"
+    );
     (count + u64::from(new)).saturating_sub(u64::from(old))
 }
 

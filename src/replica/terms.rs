@@ -6,11 +6,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use super::intake::{Intake, IntakeGate};
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::{NodeId, Partition, Term};
+use crate::base::invariant::{check, enforce};
 use crate::model::Fault;
 use crate::ring::partition::Partitions;
 use crate::storage::{Change, Space, Store, StoreError, Ticket};
@@ -22,6 +23,8 @@ const END: &[u8] = b"tern";
 /// The latest term of every partition.
 pub struct TermTable {
     latest: RwLock<Vec<Term>>,
+    /// The last change since the stored terms were audited.
+    unaudited: Mutex<Option<Ticket>>,
     intake: Arc<IntakeGate>,
 }
 
@@ -32,26 +35,30 @@ impl TermTable {
         partitions: Partitions,
         intake: Arc<IntakeGate>,
     ) -> Result<TermTable, StoreError> {
-        let mut terms = vec![Term::NONE; usize::from(partitions.count())];
-        let mut odd = false;
-        store.visit(Space::Node, PREFIX, END, &mut |key, raw| {
-            match (partition_of(key), read(raw)) {
-                (Some(at), Ok(term)) => terms
-                    .iter_mut()
-                    .skip(at)
-                    .take(1)
-                    .for_each(|slot| *slot = term),
-                _ => odd = true,
+        Ok(TermTable {
+            latest: RwLock::new(load(store, partitions)?),
+            unaudited: Mutex::default(),
+            intake,
+        })
+    }
+
+    /// Checks that the store has the terms that were granted, if they have changed and are `committed`. A restart would
+    /// otherwise take a grant back.
+    pub(super) fn audit(&self, store: &dyn Store, partitions: Partitions, committed: Ticket) {
+        let granted = {
+            let terms = self.latest.read();
+            let due = self.unaudited.lock().take_if(|ticket| *ticket <= committed);
+            due.map(|_| terms.clone())
+        };
+        if let Some(granted) = granted
+            && let Ok(stored) = load(store, partitions)
+        {
+            for ((partition, granted), stored) in partitions.iter().zip(granted).zip(stored) {
+                check!(
+                    stored >= granted,
+                    "term {granted} of {partition:?} was granted, and {stored} is stored"
+                );
             }
-            ControlFlow::Continue(())
-        })?;
-        if odd {
-            Err(StoreError::Damaged("a term makes no sense".into()))
-        } else {
-            Ok(TermTable {
-                latest: RwLock::new(terms),
-                intake,
-            })
         }
     }
 
@@ -112,7 +119,15 @@ impl TermTable {
         if news.is_empty() {
             return Ok(None);
         }
+        for (partition, term) in &news {
+            let known = terms.get(usize::from(partition.0));
+            enforce!(
+                known.is_some_and(|known| known < term),
+                "the term of {partition:?} falls from {known:?} to {term:?}"
+            );
+        }
         let ticket = self.intake.submit(news.iter().map(change), &[])?;
+        *self.unaudited.lock() = Some(ticket);
         for (partition, term) in news {
             terms
                 .iter_mut()
@@ -121,6 +136,27 @@ impl TermTable {
                 .for_each(|known| *known = term);
         }
         Ok(Some(ticket))
+    }
+}
+
+fn load(store: &dyn Store, partitions: Partitions) -> Result<Vec<Term>, StoreError> {
+    let mut terms = vec![Term::NONE; usize::from(partitions.count())];
+    let mut odd = false;
+    store.visit(Space::Node, PREFIX, END, &mut |key, raw| {
+        match (partition_of(key), read(raw)) {
+            (Some(at), Ok(term)) => terms
+                .iter_mut()
+                .skip(at)
+                .take(1)
+                .for_each(|slot| *slot = term),
+            _ => odd = true,
+        }
+        ControlFlow::Continue(())
+    })?;
+    if odd {
+        Err(StoreError::Damaged("a term makes no sense".into()))
+    } else {
+        Ok(terms)
     }
 }
 

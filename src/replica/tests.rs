@@ -498,11 +498,7 @@ fn nothing_is_joined_across_a_change_of_either_incarnation() {
     let began = mine.incarnation(REGION);
     mine.merge_rows(REGION, &[(row("k"), Cell::default())], snapshot.known())
         .unwrap();
-    assert!(
-        mine.join(REGION, &snapshot, began, snapshot.incarnation)
-            .unwrap()
-            .is_some()
-    );
+    assert!(mine.join_copy(REGION, &snapshot, began).unwrap().is_some());
     assert_eq!(clock(&mine), snapshot.clock);
 }
 
@@ -543,6 +539,7 @@ fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
     let answer = owner.answer(REGION, &row("k"), &dots).unwrap();
     apply(&mine, &Delta::of_row(REGION, row("k"), answer.change));
     assert!(!pulling.is_doubtful());
+    pulling.note_proven();
     assert!(
         mine.join(REGION, &current, began, current.incarnation)
             .unwrap()

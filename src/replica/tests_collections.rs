@@ -520,8 +520,7 @@ impl World {
             };
             mine.merge_rows(REGION, &rows, snapshot.known()).unwrap();
         }
-        mine.join(REGION, &snapshot, incarnation, theirs.incarnation(REGION))
-            .unwrap();
+        mine.join_copy(REGION, &snapshot, incarnation).unwrap();
         mine.committer.commit_pending();
     }
 

@@ -25,6 +25,7 @@ fn what_another_peer_says_to_be_gone_is_not_missing() {
 
     let other = Arc::new(deleted.snapshot(REGION).unwrap().0);
     let its_own = me.begin_pull(REGION, &other);
+    its_own.note_proven();
     assert!(
         me.join(REGION, &other, me.incarnation(REGION), other.incarnation)
             .unwrap()

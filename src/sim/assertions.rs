@@ -48,7 +48,7 @@ pub fn take() -> Vec<String> {
 }
 
 /// Notes that a bug is planted in this simulation.
-pub fn note_planted() {
+pub(super) fn note_planted() {
     COLLECTED.with_borrow_mut(|all| all.is_planted = true);
 }
 

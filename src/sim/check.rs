@@ -147,7 +147,7 @@ pub fn agree(world: &World) -> Result<(), String> {
             && !node.coordinator.terms.is_authoritative(partition)
         {
             return Err(format!(
-                "{} coordinates {partition:?} and never settles in it",
+                "{} coordinates {partition:?} and has not settled in it",
                 node.me
             ));
         }

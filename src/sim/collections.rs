@@ -217,7 +217,9 @@ pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
         let Deed::Join(member) = &op.deed else {
             continue;
         };
-        joined.insert(member.clone());
+        if op.happened() {
+            joined.insert(member.clone());
+        }
         let after = |other: &&Op| other.happened() && !other.was_over(op.began);
         let mut removals = all_removals
             .iter()

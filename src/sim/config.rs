@@ -108,6 +108,8 @@ pub struct Faults {
     pub slow_disks: bool,
     /// Disks are full, or refuse to write, for a while now and then.
     pub sick_disks: bool,
+    /// The chance that a node finds no memory when it asks for some; 0 for no `maxmemory`.
+    pub shortage: f64,
 }
 
 /// What happens to messages.
@@ -200,6 +202,7 @@ impl SimConfig {
         .with_old(rng)
         .with_large_values(rng)
         .with_drift(rng)
+        .with_shortage(rng)
     }
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
@@ -292,6 +295,15 @@ impl SimConfig {
     fn with_drift(mut self, rng: &Rng) -> SimConfig {
         if Rng::new(rng.clone().next_u64() ^ 0xd21f).chance(0.15) && !self.is_calm() {
             self.drift = 25_000;
+        }
+        self
+    }
+
+    /// In some clusters memory runs short while the other faults last.
+    fn with_shortage(mut self, rng: &Rng) -> SimConfig {
+        let mut rng = Rng::new(rng.clone().next_u64() ^ 0x00e3);
+        if rng.chance(0.2) && !self.is_calm() {
+            self.faults.shortage = [0.02, 0.1, 0.3][rng.below(3) as usize];
         }
         self
     }
@@ -534,6 +546,7 @@ impl Faults {
             },
             slow_disks: rng.chance(0.4),
             sick_disks: rng.chance(0.4),
+            shortage: 0.0,
         }
     }
 }

@@ -35,6 +35,7 @@ pub mod oracle;
 pub mod plant;
 pub mod run;
 pub mod sequential;
+mod shortage;
 pub mod streams;
 pub mod workload;
 pub mod world;

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
+use super::assertions;
 use super::check;
-use super::clients::{SimClient, ask};
+use super::clients::{Asking, SimClient, ask_as};
 use super::collections;
 use super::config::{SimConfig, Weather};
 use super::history::{
@@ -22,16 +23,21 @@ use super::nemesis::{self, FaultName};
 use super::old;
 use super::plant::Plant;
 use super::sequential::{check_lock, check_moved, check_order, check_own};
+use super::shortage::Shortage;
 use super::streams;
 use super::world::World;
 use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::causality::{Cell, Payload};
+use crate::commands::core::session::Quorum;
 use crate::model::TextSizes;
 use crate::model::Visible;
 
 /// How long nodes may take to heal once everything is calm.
 const HEALING: Duration = Duration::from_secs(60);
+/// How long a coordinator may take to settle in its term once everything is calm.
+const SETTLES_WITHIN: Duration = Duration::from_secs(1);
+
 /// Collections of so many members take longer, by this for each: a small page holds a dozen, and several changes of layout
 /// may move them one after the other.
 const LARGE: u64 = 10_000;
@@ -44,8 +50,10 @@ pub struct Report {
     pub seed: u64,
     /// What the seed drew.
     pub config: SimConfig,
-    /// What must not have happened; nothing if all is well.
+    /// What must not have happened, in the order in which it was found; nothing if all is well.
     pub violations: Vec<String>,
+    /// Those of the violations that an assertion found, and not a checker.
+    pub failed_assertions: Vec<String>,
     /// Hash over everything that was sent and answered: the same for the same seed.
     pub trace: u64,
     /// How many events that is over.
@@ -81,7 +89,7 @@ pub struct Choice {
     pub seldom_compared: bool,
 }
 
-/// Runs a seed. To be called in a paused, single-threaded runtime.
+/// Runs a seed. To be called in a paused, single-threaded runtime, under [`assertions::watch`].
 pub async fn run(seed: u64, choice: &Choice) -> Report {
     let mut rng = Rng::new(seed);
     let mut config = SimConfig {
@@ -91,6 +99,10 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     if choice.plant.is_some_and(|it| !it.is_about_large_values()) {
         // Other bugs would only be harder to find: plants do not see what is lent.
         config.text_sizes = TextSizes::default();
+    }
+    if choice.plant.is_some() {
+        // A command that is refused shows no bug.
+        config.faults.shortage = 0.0;
     }
     if choice.alike {
         config = config.alike();
@@ -109,29 +121,39 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     world.leave_out(&choice.left_out);
     let history = Arc::new(Mutex::new(History::default()));
     world.start_all();
-    let watching = tokio::spawn(watch_clocks(world.clone()));
-    let mut violations = Vec::new();
-    violations.extend(chaos(&world, &history).await.err());
-    let rests = violations.is_empty()
-        && match calm(&world).await {
-            Ok(()) => true,
-            Err(why) => {
-                violations.push(why);
-                false
-            }
-        };
-    if rests {
-        streams::drain(&world, &history).await;
-        // What that wrote is on its way.
-        sleep(world.config.options.sync_interval).await;
-        violations.extend(checks(&world, &history.lock()));
-        violations.extend(world.drained_nodes_can_join().err());
-        violations.extend(check::survives_a_restart(&world).err());
+    let failed_assertions = Arc::new(Mutex::new(Vec::new()));
+    let watching = [
+        tokio::spawn(watch_clocks(world.clone())),
+        tokio::spawn(watch_assertions(world.clone(), failed_assertions.clone())),
+    ];
+    let note = |found: Vec<String>| {
+        note_assertions(&world, &failed_assertions);
+        found
+            .into_iter()
+            .for_each(|why| world.oracle.lock().violate(why));
+    };
+    let rested = async {
+        chaos(&world, &history).await?;
+        calm(&world).await
+    };
+    match rested.await {
+        Ok(()) => {
+            streams::drain(&world, &history).await;
+            // What that wrote is on its way.
+            sleep(world.config.options.sync_interval).await;
+            let mut found = checks(&world, &history.lock());
+            found.extend(world.drained_nodes_can_join().err());
+            found.extend(check::survives_a_restart(&world).err());
+            note(found);
+        }
+        Err(why) => note(vec![why]),
     }
-    watching.abort();
+    watching.iter().for_each(JoinHandle::abort);
     world.end();
+    note_assertions(&world, &failed_assertions);
+    let failed_assertions = std::mem::take(&mut *failed_assertions.lock());
     let oracle = world.oracle.lock();
-    violations.extend(oracle.violations().iter().cloned());
+    let mut violations = oracle.violations().to_vec();
     if world.config.drift == 0 {
         // A broken link gives UNKNOWN at once, and a forwarded command may begin for two timeouts.
         violations.extend(
@@ -151,6 +173,7 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         seed,
         config,
         violations,
+        failed_assertions,
         trace,
         events,
         ops,
@@ -158,6 +181,21 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         simulated,
         faults,
         named_faults,
+    }
+}
+
+/// Gives failed assertions their place among the violations, at most a moment late.
+async fn watch_assertions(world: Arc<World>, failed: Arc<Mutex<Vec<String>>>) {
+    loop {
+        sleep(Duration::from_millis(250)).await;
+        note_assertions(&world, &failed);
+    }
+}
+
+fn note_assertions(world: &World, failed: &Mutex<Vec<String>>) {
+    for why in assertions::take() {
+        failed.lock().push(why.clone());
+        world.oracle.lock().violate(why);
     }
 }
 
@@ -187,6 +225,8 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
         world.net.set_weather(world.config.faults.weather);
     }
     let faults = nemesis::unleash(world);
+    let chance = world.config.faults.shortage;
+    let _shortage = (chance > 0.0).then(|| Shortage::begin(chance, world.fork()));
     let end = Instant::now() + world.config.chaos;
     let mut clients: JoinSet<()> = (0..world.config.clients)
         .map(|number| SimClient::new(world, history, number).run_until(end))
@@ -219,9 +259,22 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
     // Time for what still hides, expires or repairs.
     let rest = Duration::from_secs(2) + 4 * world.config.options.max_skew;
     sleep(rest).await;
-    for at in world.members() {
-        let key = format!("calm{at}");
-        let told = ask(world, at, Db(0), &[b"SET", key.as_bytes(), b"1"]).await;
+    for (at, strict) in world
+        .members()
+        .into_iter()
+        .flat_map(|at| [(at, false), (at, true)])
+    {
+        let key = format!("calm{at}{strict}");
+        let quorum = Quorum {
+            strict: Some(strict),
+            ..Quorum::default()
+        };
+        let asking = Asking {
+            db: Db(0),
+            quorum,
+            wrote: None,
+        };
+        let told = ask_as(world, at, asking, &[b"SET", key.as_bytes(), b"1"]).await;
         if told.outcome != Outcome::Done {
             return Err(format!(
                 "node {at} does not serve although all is calm: {:?}",
@@ -229,16 +282,15 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             ));
         }
     }
+    // An idle coordinator may have learned of a later term only by these writes, and must claim again.
+    coordinators_settle(world).await?;
     let end = Instant::now() + timeout;
     loop {
         sleep(world.config.options.sync_interval).await;
-        // An idle coordinator may have learned of a later term only by the writes above, and must claim again.
-        let at_rest = check::converged(world)
-            .and_then(|()| check::given_back(world))
-            .and_then(|()| check::agree(world));
-        match at_rest {
+        match check::converged(world).and_then(|()| check::given_back(world)) {
             Ok(()) => {
                 check::sound(world)?;
+                coordinators_settle(world).await?;
                 // What ends between two looks is counted by one and not by the other.
                 let end = Instant::now() + 2 * rest;
                 while check::ends_within(world, rest)? && Instant::now() < end {
@@ -250,6 +302,15 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             Err(_) => {}
         }
     }
+}
+
+/// Waits until all nodes agree on the coordinators and these hold their terms, for [`SETTLES_WITHIN`] at most.
+async fn coordinators_settle(world: &World) -> Result<(), String> {
+    let end = Instant::now() + SETTLES_WITHIN;
+    while check::agree(world).is_err() && Instant::now() < end {
+        sleep(SETTLES_WITHIN / 50).await;
+    }
+    check::agree(world)
 }
 
 fn checks(world: &World, history: &History) -> Vec<String> {

@@ -47,6 +47,10 @@ const TIME_MS: u64 = 2_500;
 impl SimClient {
     /// Sends one command, or a few that belong together.
     pub(super) async fn step(&mut self) {
+        if self.likes_large() {
+            self.draw_quorum(Db(0));
+            return self.on_large().await;
+        }
         if self.likes_old() {
             self.draw_quorum(Db(0));
             return self.on_old().await;

@@ -110,6 +110,9 @@ impl World {
             // Other plants do not see into batches, and leases would spare the questions that they spoil.
             (config.unbatched, config.drift) = (true, 0);
         }
+        if plant.is_some() {
+            super::assertions::note_planted();
+        }
         let oracle = Arc::new(Mutex::new(Oracle::new(config.partitions)));
         let net = Net::new(oracle.clone(), rng.fork(), config.faults.weather, plant);
         let machines = (0..config.nodes + config.operators.spares).map(|at| Machine {

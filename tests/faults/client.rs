@@ -101,13 +101,13 @@ impl Client {
     /// A command, counted as one of `kind`.
     pub fn send<A: AsRef<[u8]>>(&mut self, kind: &'static str, args: &[A]) -> Told {
         let began = Instant::now();
-        let mut told = self.try_once(args);
+        let mut told = self.try_once(kind, args);
         for attempt in 1..TRIES {
             if self.stubborn || !matches!(told, Told::NotDone(_)) {
                 break;
             }
             sleep(PAUSE * 2u32.pow(attempt - 1));
-            told = self.try_once(args);
+            told = self.try_once(kind, args);
         }
         self.book.count(kind, self.tried, began, told.outcome());
         self.write_down(kind, began, args, &told);
@@ -133,17 +133,18 @@ impl Client {
         ));
     }
 
-    fn try_once<A: AsRef<[u8]>>(&mut self, args: &[A]) -> Told {
+    fn try_once<A: AsRef<[u8]>>(&mut self, kind: &str, args: &[A]) -> Told {
         let began = Instant::now();
         let Some(wire) = self.connect() else {
             return self.noted(
+                kind,
                 began,
                 Told::NotDone("no node accepts connections".to_owned()),
             );
         };
         match wire.try_call(args) {
             Ok(Value::Error(text)) => match Told::of_error(text.clone()) {
-                Some(told) => self.noted(began, told),
+                Some(told) => self.noted(kind, began, told),
                 None => {
                     self.book.violation(format!(
                         "an error that says neither done nor unknown: {text}"
@@ -157,14 +158,14 @@ impl Client {
             }
             Err(error) => {
                 self.leave();
-                self.noted(began, Told::Unknown(format!("connection: {error}")))
+                self.noted(kind, began, Told::Unknown(format!("connection: {error}")))
             }
         }
     }
 
-    fn noted(&self, began: Instant, told: Told) -> Told {
+    fn noted(&self, kind: &str, began: Instant, told: Told) -> Told {
         if let Told::NotDone(text) | Told::Unknown(text) = &told {
-            self.book.count_error(self.tried, began, text);
+            self.book.count_error(kind, self.tried, began, text);
         }
         told
     }

@@ -24,6 +24,11 @@ impl Cluster {
         }
     }
 
+    /// N of the layout in force.
+    pub fn replicas(&self) -> Result<usize, String> {
+        Ok(self.layout(0)?.field("replicas").int() as usize)
+    }
+
     fn is_staged(&self, at: usize) -> bool {
         self.layout(at)
             .is_ok_and(|layout| !layout.field("staged").items().is_empty())

@@ -16,6 +16,9 @@ use super::queue::HandedOut;
 /// How long after a fault commands may fail: until everyone has noticed.
 const DETECTION: Duration = Duration::from_secs(3);
 
+/// Kinds of commands in the strict database, where only owners count.
+pub const STRICT_KINDS: [&str; 3] = ["strict", "strict read", "lock"];
+
 /// What clients are to do now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
@@ -38,7 +41,7 @@ pub struct Counts {
 pub struct Tally {
     pub all: Counts,
     /// Of those that began later than [`DETECTION`] after the last fault, ended before the next one, and were sent to a
-    /// node that reaches as many others, without loss, as a write needs.
+    /// node that reaches as many others, without loss, as a write needs: owners of its key, if only those count.
     pub calm: Counts,
 }
 
@@ -58,6 +61,8 @@ pub struct Logbook {
     last_fault: AtomicU64,
     /// A bit for each node that reaches as many as a write needs.
     able: AtomicU64,
+    /// A bit for each node that reaches as many owners of any key.
+    able_if_strict: AtomicU64,
     phase: AtomicU8,
     resting: AtomicUsize,
     round: AtomicU64,
@@ -82,6 +87,7 @@ impl Logbook {
             began: Instant::now(),
             last_fault: AtomicU64::new(0),
             able: AtomicU64::new(u64::MAX),
+            able_if_strict: AtomicU64::new(u64::MAX),
             phase: AtomicU8::new(Phase::Rest as u8),
             resting: AtomicUsize::new(0),
             round: AtomicU64::new(0),
@@ -115,19 +121,19 @@ impl Logbook {
         let mut tallies = self.tallies.lock().unwrap();
         let tally = tallies.entry(kind).or_default();
         tally.all.add(outcome);
-        if self.is_calm(at, began) {
+        if self.is_calm(kind, at, began) {
             tally.calm.add(outcome);
         }
     }
 
     /// Counts why a command that began at `began` has just failed.
-    pub fn count_error(&self, at: usize, began: Instant, text: &str) {
-        let kind: String = text
+    pub fn count_error(&self, kind: &str, at: usize, began: Instant, text: &str) {
+        let error: String = text
             .chars()
             .map(|c| if c.is_ascii_digit() { '#' } else { c })
             .take(90)
             .collect();
-        let when = if self.is_calm(at, began) {
+        let when = if self.is_calm(kind, at, began) {
             "calm, "
         } else {
             ""
@@ -136,12 +142,17 @@ impl Logbook {
             .errors
             .lock()
             .unwrap()
-            .entry(format!("{when}{kind}"))
+            .entry(format!("{when}{error}"))
             .or_default() += 1;
     }
 
-    fn is_calm(&self, at: usize, began: Instant) -> bool {
-        let able = self.able.load(Ordering::Relaxed) >> at & 1 == 1;
+    fn is_calm(&self, kind: &str, at: usize, began: Instant) -> bool {
+        let able = if STRICT_KINDS.contains(&kind) {
+            &self.able_if_strict
+        } else {
+            &self.able
+        };
+        let able = able.load(Ordering::Relaxed) >> at & 1 == 1;
         able && began
             > self.began
                 + Duration::from_millis(self.last_fault.load(Ordering::Relaxed))
@@ -154,12 +165,14 @@ impl Logbook {
             .store(self.began.elapsed().as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Which nodes reach as many as a write needs.
-    pub fn set_able(&self, nodes: impl Iterator<Item = usize>) {
-        self.able.store(
-            nodes.fold(0, |bits, node| bits | 1 << node),
-            Ordering::Relaxed,
-        );
+    /// Which nodes reach as many nodes as a write needs, and which reach as many owners.
+    pub fn set_able(&self, sloppy: &[usize], strict: &[usize]) {
+        for (able, nodes) in [(&self.able, sloppy), (&self.able_if_strict, strict)] {
+            able.store(
+                nodes.iter().fold(0, |bits, node| bits | 1 << node),
+                Ordering::Relaxed,
+            );
+        }
     }
 
     pub fn violation(&self, what: String) {

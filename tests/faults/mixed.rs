@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use super::logbook::STRICT_KINDS;
 use bytes::Bytes;
 use redynamo::base::rng::Rng;
 use redynamo::sim::history::{Deed, Op, Outcome};
@@ -25,8 +26,7 @@ use super::old::Old;
 
 /// Clients for each node, besides one of the strict database.
 const CLIENTS: usize = 2;
-/// Kinds of commands in the strict database.
-const ONLY_OWNERS: [&str; 3] = ["strict", "strict read", "lock"];
+
 /// Keys that are written at the beginning and never again.
 const KEPT: u64 = 1_000;
 /// How long faults rage before all is repaired and looked at.
@@ -341,6 +341,7 @@ impl Run {
     fn report(&self) -> Counts {
         let mut all = Counts::default();
         let mut calm = Counts::default();
+        let mut calm_strict = Counts::default();
         println!(
             "after {:?} and {} rounds",
             self.book.elapsed(),
@@ -349,13 +350,14 @@ impl Run {
         for (kind, tally) in self.book.tallies() {
             println!("  {kind:<12} {}", tally.all);
             all = all.plus(tally.all);
-            // What only owners may do is not always possible where a node reaches two others.
-            if !ONLY_OWNERS.contains(&kind) {
-                calm = calm.plus(tally.calm);
+            calm = calm.plus(tally.calm);
+            if STRICT_KINDS.contains(&kind) {
+                calm_strict = calm_strict.plus(tally.calm);
             }
         }
         println!("  {:<12} {all}", "all");
         println!("  {:<12} {calm}", "calm");
+        println!("  {:<12} {calm_strict}", "calm, strict");
         self.book
             .errors()
             .iter()

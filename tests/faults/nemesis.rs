@@ -123,6 +123,8 @@ pub struct Nemesis {
     forgot: Option<usize>,
     /// Another layout was ordered since layouts last rested.
     changing: bool,
+    /// N, as it was when layouts last rested.
+    replicas: usize,
     /// Cuts and pauses may last for more than a minute.
     long: bool,
     /// The node that was told to leave since layouts last rested.
@@ -142,6 +144,7 @@ impl Nemesis {
             menu: menu.to_vec(),
             forgot: None,
             changing: false,
+            replicas: REPLICAS,
             long: false,
             leaver: None,
             counts: BTreeMap::new(),
@@ -195,6 +198,7 @@ impl Nemesis {
         }
         self.leaver = None;
         self.changing = false;
+        self.replicas = cluster.replicas()?;
         Ok(())
     }
 
@@ -396,8 +400,26 @@ impl Nemesis {
             |a: usize, b: usize| a != b && cluster.net.is_clear(a, b) && cluster.net.is_clear(b, a);
         let needed = if self.changing { cluster.len() - 1 } else { 1 };
         let reached = |node: usize| well.iter().filter(|other| meet(node, **other)).count();
-        self.book
-            .set_able(well.iter().copied().filter(|node| reached(*node) >= needed));
+        let mut able = well.clone();
+        able.retain(|node| reached(*node) >= needed);
+        // Any node may own a key. So all must reach each other, but for one where a quorum leaves out one owner.
+        let may_lack_one = !self.changing && self.replicas == REPLICAS;
+        let lacking = (0..cluster.len())
+            .filter(|_| may_lack_one)
+            .map(Some)
+            .chain([None]);
+        let groups = lacking.map(|lacks| {
+            (0..cluster.len())
+                .filter(|node| Some(*node) != lacks)
+                .collect::<Vec<_>>()
+        });
+        let is_whole = |group: &Vec<usize>| {
+            group
+                .iter()
+                .all(|a| well.contains(a) && group.iter().all(|b| a == b || meet(*a, *b)))
+        };
+        let able_if_strict: Vec<usize> = groups.filter(is_whole).flatten().collect();
+        self.book.set_able(&able, &able_if_strict);
     }
 
     /// A node whose disk was full should take writes again by itself; one that does not is restarted, and counted.

@@ -17,6 +17,7 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+mod assertions;
 mod campaign;
 mod catch_up;
 mod counters;
@@ -36,6 +37,7 @@ mod reads;
 mod removals;
 mod returning;
 mod scenarios;
+mod shortage;
 mod slow;
 mod streams;
 mod succession;

@@ -181,10 +181,7 @@ impl Backups {
         }
         let Restored { known, regions, .. } = restored;
         for (region, incarnation) in regions {
-            let joined = self
-                .core
-                .replica()
-                .join(region, &known, incarnation, known.incarnation);
+            let joined = self.core.replica().join_copy(region, &known, incarnation);
             let ticket = joined.map_err(|fault| fault.to_string())?;
             let ticket = ticket.ok_or("a region was dropped meanwhile: begin again")?;
             self.core

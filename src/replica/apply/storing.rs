@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::Gained;
 use crate::base::id::Region;
+use crate::base::invariant::enforce;
 use crate::base::scratch::carve;
 use crate::causality::Cell;
 use crate::model::Fault;
@@ -116,6 +117,12 @@ impl Replica {
 
 /// The change that stores a cell.
 pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
+    // See rule 13 (patches): a patch or a loan means nothing once its delta is gone.
+    enforce!(
+        cell.texts()
+            .all(|text| text.large().is_none() || text.paged().is_some()),
+        "a row is stored without the bytes of its value"
+    );
     let expect = cell
         .versions()
         .iter()

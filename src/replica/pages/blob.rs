@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rpds::RedBlackTreeMapSync;
 
+use crate::base::invariant::check;
 use crate::causality::text::{LargeText, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
@@ -118,6 +119,10 @@ impl BlobTable {
 
     /// One row fewer names a blob; answers it.
     pub fn release(&mut self, id: u64) -> Option<Arc<Blob>> {
+        check!(
+            self.0.contains_key(&id),
+            "blob {id:016x} is released more often than rows name it"
+        );
         let (blob, uses) = self.0.get(&id)?.clone();
         if uses > 1 {
             self.0.insert_mut(id, (blob.clone(), uses - 1));

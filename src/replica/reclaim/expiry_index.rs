@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::base::invariant::check;
 use crate::causality::expiry::{of_key, of_whole};
 use crate::causality::{Cell, KeySummary};
 use crate::model::Visible;
@@ -96,6 +97,10 @@ impl ExpiryIndex {
         if let Some(end) = before
             && (self.remove(end, token) || self.spilled.is_some())
         {
+            check!(
+                self.sum.keys > 0 && self.sum.ms >= end.into(),
+                "a deadline leaves an index that has not counted it"
+            );
             self.sum.keys = self.sum.keys.saturating_sub(1);
             self.sum.ms = self.sum.ms.saturating_sub(end.into());
         }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::base::id::Region;
+use crate::base::invariant::enforce;
 use crate::model::Fault;
 use crate::replica::clock_notes::cancel_notes;
 use crate::replica::pages::{PageChanges, may_be_paged};
@@ -104,6 +105,14 @@ impl Replica {
             pages.free_all(&*self.row_cache.load(&*self.store, row)?);
         }
         let after = state.forgotten();
+        enforce!(
+            after.clock.is_empty() && after.clear.is_none(),
+            "{region} keeps its clock without its rows"
+        );
+        enforce!(
+            after.dot(after.counter) == state.dot(state.counter),
+            "{region} forgets its dot counter"
+        );
         let record = Change::put(Space::Clocks, record_key(region), after.record());
         let removed = rows
             .iter()
@@ -114,6 +123,7 @@ impl Replica {
             .submit(removed.chain([record]), &cancel_notes(region))?;
         self.pages.submitted(pages, ticket);
         *state = after;
+        state.last = ticket;
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.
         for row in rows {

@@ -8,8 +8,10 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::in_flight::SyncsInFlight;
 use super::region_snapshot::Snapshot;
 use crate::base::id::{Db, Partition, Region};
+use crate::base::invariant::enforce;
 use crate::causality::{Cell, Known};
 use crate::model::{Fault, RowKey};
 use crate::replica::doubt::{clock_names_unissued, peer_names_unissued};
@@ -102,13 +104,35 @@ impl Replica {
 
     /// Joins what a peer knew when the sync began: every differing row has been merged since. `mine` is this side's
     /// incarnation when the sync began and `theirs` the peer's now: if either side has forgotten, lost or reopened the
-    /// region since, nothing is joined and the answer is none; nor while a row is in doubt (see `syncs_in_flight`).
+    /// region since, nothing is joined and the answer is none; nor while a row is in doubt (see `syncs_in_flight`). The pull must have
+    /// [passed its proof](super::pulling::Pulling::note_proven).
     pub fn join(
         &self,
         region: Region,
         peer: &Snapshot,
         mine: u64,
         theirs: u64,
+    ) -> Result<Option<Ticket>, Fault> {
+        self.join_if(region, peer, (mine, theirs), |pulls| pulls.is_proven(peer))
+    }
+
+    /// Like [`Replica::join`], for a copy of a region, such as a backup's. It needs no proof, since all its rows were merged
+    /// and not only those that a comparison found.
+    pub fn join_copy(
+        &self,
+        region: Region,
+        copy: &Snapshot,
+        mine: u64,
+    ) -> Result<Option<Ticket>, Fault> {
+        self.join_if(region, copy, (mine, copy.incarnation), |_| true)
+    }
+
+    fn join_if(
+        &self,
+        region: Region,
+        peer: &Snapshot,
+        (mine, theirs): (u64, u64),
+        is_proven: impl FnOnce(&SyncsInFlight) -> bool,
     ) -> Result<Option<Ticket>, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let mut state = self.regions.lock(region);
@@ -120,6 +144,10 @@ impl Replica {
         {
             return Ok(None);
         }
+        enforce!(
+            is_proven(&state.syncs_in_flight),
+            "{region} joins a clock before its rows are proven to have arrived"
+        );
         if let Some(clear) = &peer.clear
             && !state.clock.covers(clear)
         {

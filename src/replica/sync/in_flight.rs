@@ -31,6 +31,8 @@ pub(super) struct Pull {
     pub gone: Clock,
     /// What was removed because this peer was said not to have it.
     pub dropped: Clock,
+    /// Whether all versions that were due are verified to have arrived.
+    is_proven: bool,
     /// None once there were too many: which they were is not known any more.
     doubtful: Option<BTreeSet<Bytes>>,
 }
@@ -42,6 +44,7 @@ impl Pull {
             had,
             gone: Clock::new(),
             dropped: Clock::new(),
+            is_proven: false,
             doubtful: Some(BTreeSet::new()),
         }
     }
@@ -134,6 +137,20 @@ impl SyncsInFlight {
         {
             pull.doubtful.as_mut().map(|rows| rows.remove(row));
         }
+    }
+
+    /// Records that the pull from `peer` has passed its proof.
+    pub(super) fn note_proven(&mut self, peer: &Arc<Snapshot>) {
+        for pull in &mut self.0 {
+            pull.is_proven |= Arc::ptr_eq(&pull.peer, peer);
+        }
+    }
+
+    /// Whether a pull from `peer` is under way, and has passed its proof.
+    pub(super) fn is_proven(&self, peer: &Snapshot) -> bool {
+        self.0
+            .iter()
+            .any(|pull| std::ptr::eq(&*pull.peer, peer) && pull.is_proven)
     }
 
     /// Whether something is noted for the pull from `peer`.

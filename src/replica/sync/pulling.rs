@@ -46,6 +46,12 @@ impl Pulling {
             .map(look)
     }
 
+    /// Records that every version that was due has arrived. [`Replica::join`] insists on it.
+    pub fn note_proven(&self) {
+        let mut state = self.replica.regions.lock(self.region);
+        state.syncs_in_flight.note_proven(&self.peer);
+    }
+
     /// Whether any row must be compared again.
     pub fn is_doubtful(&self) -> bool {
         self.replica

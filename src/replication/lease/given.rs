@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::length_ms;
 use crate::base::id::{NodeId, Partition, Term};
+use crate::base::invariant::check;
 use crate::peer::{Leased, Request, Response};
 use crate::replication::CoordinatorCore;
 
@@ -117,6 +118,14 @@ impl GivenLeases {
         join_all(recalls.map(|(holder, terms)| self.recall(holder, terms))).await;
         while let Some(left) = self.forgotten_for() {
             sleep(left).await;
+        }
+        // See rule 14 (read leases). No new lease is given under an earlier term than one that is stored.
+        for (partition, term) in terms {
+            check!(
+                self.core.replica.terms().latest(*partition) < *term
+                    || !self.forbids(*partition, *term),
+                "term {term} of {partition:?} goes ahead while another node holds a lease"
+            );
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::length_ms;
 use crate::base::id::{NodeId, Partition, Region, Term};
+use crate::base::invariant::check;
 use crate::cluster::ClusterView;
 use crate::peer::Leased;
 use crate::replication::CoordinatorCore;
@@ -122,6 +123,12 @@ impl HeldLeases {
         let write = self.write_of(region).clamp(1, owners.max(1));
         let needed = owners.saturating_sub(write).max(write - 1).max(1);
         let mut leases = self.leases(view, region);
+        // See rule 14 (read leases).
+        check!(
+            (0..leases.len()).all(|at| leases[at].node != view.me
+                && leases[..at].iter().all(|it| it.node != leases[at].node)),
+            "the leases on {region} are not from distinct other owners"
+        );
         leases.sort_unstable_by_key(|it| std::cmp::Reverse(it.until_ms));
         leases.get(needed - 1).map_or(0, |it| it.until_ms)
     }

@@ -361,6 +361,7 @@ impl Syncs {
         let (changed, differed) = self.merge_differing(peer, region, &theirs, work).await?;
         self.prove((peer, region), &theirs, &pulling, &differed)
             .await?;
+        pulling.note_proven();
         let ticket = loop {
             let doubtful = pulling.take_doubtful().ok_or(SyncError::Changed)?;
             try_join_all(

@@ -26,6 +26,7 @@ use tokio::time::{Instant, timeout_at};
 use super::term::SlowWrite;
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::invariant::check;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::env::CallError;
 use crate::metrics;
@@ -135,6 +136,12 @@ impl Coordinator {
         if let Some(term) = under.term.filter(|_| under.exact) {
             self.note_written(&delta, term);
         }
+        // See rule 7 (terms): after a restart this node could otherwise claim the same term again.
+        check!(
+            under.term <= Some(self.replica.terms().latest(delta.region.partition)),
+            "a write leaves under term {:?}, which this node has not stored",
+            under.term
+        );
         let is_large = self.transfers.is_large(&delta);
         let is_slow = is_large || delta.large_texts().next().is_some();
         let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= STREAMED_ROWS;
@@ -482,6 +489,10 @@ impl FanOut {
     fn take(&mut self, coordinator: &Coordinator, at: usize, said: Said) {
         let (replica_slot, expected) = self.pending.remove(at);
         let node = replica_slot.node;
+        check!(
+            self.stored.iter().all(|it| it.node != node),
+            "node {node} counts twice towards a quorum"
+        );
         if let Ok(Some(Exception::Delayed(number))) = said {
             let call = coordinator.env.call(node, &Request::Delayed(number));
             return self.pending.push((replica_slot, Expected::Called(call)));

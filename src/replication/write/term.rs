@@ -36,6 +36,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub(super) use self::handover::SlowWrite;
 use super::fan_out::Nodes;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::invariant::check;
 use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response};
@@ -175,6 +176,10 @@ impl HeldTerms {
     }
 
     fn take_authority(&self, partition: Partition, term: Term) {
+        check!(
+            term <= self.core.replica.terms().latest(partition),
+            "this node takes authority under term {term}, which it has not stored"
+        );
         self.with(partition, |place| {
             let granted_term = place
                 .granted_term
@@ -508,6 +513,12 @@ impl HeldTerms {
         if claims.is_empty() {
             return false;
         }
+        check!(
+            claims
+                .iter()
+                .all(|(_, term)| term.node == self.core.view.load().me),
+            "this node claims the term of another"
+        );
         let Ok((latest, ticket)) = self.core.replica.terms().grant(&claims) else {
             return false;
         };
@@ -617,6 +628,11 @@ impl HeldTerms {
                 continue;
             };
             if known == term {
+                // This node's own grant is counted apart.
+                check!(
+                    peer != self.core.view.load().me,
+                    "this node counts among the other granters of term {term}"
+                );
                 claimed.granted.entry(*partition).or_default().push(peer);
             } else if known > term {
                 claimed.refused = true;

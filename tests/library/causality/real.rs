@@ -374,6 +374,8 @@ impl Sync {
                 } else {
                     self.mine
                 };
+                // The wrong variants claim a proof too: their tests show what is lost by it.
+                self.pulling.note_proven();
                 me.replica.join(REGION, &self.peer, mine, theirs)?;
                 me.commit();
                 return Ok(false);
@@ -498,5 +500,6 @@ fn open_as(store: &Arc<MemoryStore>, fresh: u64, returning: bool) -> Replica {
         text_sizes: Default::default(),
         sync: SyncPolicy::EverySec,
     };
+    redynamo::base::invariant::start_checking();
     Replica::open(store.clone(), options).unwrap()
 }

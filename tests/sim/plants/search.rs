@@ -134,14 +134,17 @@ pub fn find(plant: Plant, seeds: impl Iterator<Item = u64>) -> Result<String, St
 /// The first violation of a seed that has one only with the bug.
 fn shows(plant: Plant, seed: u64) -> Option<String> {
     let collections = plant.is_about_collections();
-    let violations = |plant| {
+    let run = |plant| {
         let choice = Choice {
             plant,
             ..choice(collections)
         };
-        run_watched(seed, &choice).violations
+        run_watched(seed, &choice)
     };
-    let violation = violations(Some(plant)).into_iter().next()?;
+    // This tests the checkers, which must do without the nodes' own assertions.
+    let report = run(Some(plant));
+    let mut violations = report.violations.iter();
+    let violation = violations.find(|it| !report.failed_assertions.contains(it))?;
     let line = violation.lines().next().unwrap_or_default().to_owned();
-    violations(None).is_empty().then_some(line)
+    run(None).violations.is_empty().then_some(line)
 }

@@ -1,0 +1,182 @@
+//! The audit: [checks](crate::base::invariant) that read stored rows back and compare them with what memory says of them.
+//!
+//! It finds a wrong count or digest within a moment of the change that caused it, long before a restart or a comparison
+//! would. A turn reads a bounded number of rows, of the regions that have waited longest, so larger regions are left out.
+//! It reads without a lock and past the row cache, and so changes nothing that a command could notice.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::Replica;
+use super::cache::row_cache::decode;
+use super::region::{Audited, RegionState, Tally, row_hash, span};
+use crate::base::id::Region;
+use crate::base::invariant::check;
+use crate::base::kind::RowRole;
+use crate::causality::{Cell, KeySummary, KindSummary};
+use crate::model::summarize::{count_row, index_of};
+use crate::model::{Fault, RowKey};
+use crate::storage::{Space, Ticket};
+
+/// A turn ends after this many rows, and leaves out a region that has more.
+const MOST_ROWS: usize = 2_000;
+/// A row counts as one more for each this many bytes.
+const BYTES_PER_ROW: usize = 4 << 10;
+
+type Rows = Vec<(Bytes, Cell)>;
+
+impl Replica {
+    /// Audits the terms, and some of the regions that have changed since their last audit.
+    pub(super) fn audit(&self) {
+        let committed = self.committer.committed();
+        self.terms.audit(&*self.store, self.partitions, committed);
+        let due = |region| {
+            let state = self.regions.peek(region)?;
+            let version = version_of(&state).filter(|(_, last)| *last <= committed)?;
+            match state.audited {
+                Audited::Never => Some((None, region, version)),
+                Audited::At(before) if before != state.last => {
+                    Some((Some(before), region, version))
+                }
+                Audited::At(_) | Audited::TooLarge => None,
+            }
+        };
+        let mut due: Vec<_> = self.regions().filter_map(due).collect();
+        due.sort_unstable();
+        let mut read = 0;
+        for (_, region, version) in due {
+            // A store that cannot be read is reported by the commands that need it.
+            let Ok(rows) = self.read_back(region, &mut read) else {
+                return;
+            };
+            let state = self.regions.peek(region);
+            if let Some(mut state) = state.filter(|state| version_of(state) == Some(version)) {
+                state.audited = rows.map_or(Audited::TooLarge, |rows| {
+                    self.audit_region(&state, region, &rows);
+                    Audited::At(state.last)
+                });
+            }
+            if read >= MOST_ROWS {
+                return;
+            }
+        }
+    }
+
+    /// The stored rows of a region, unless they are too many. Adds their number to `read`.
+    fn read_back(&self, region: Region, read: &mut usize) -> Result<Option<Rows>, Fault> {
+        let (first, width) = span(self.partitions, region.partition);
+        let [from, to] = [first, first + width].map(|token| RowKey::bound(region.db, token));
+        let (mut rows, mut weight) = (Vec::new(), 0);
+        let visited = self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
+            weight += 1 + raw.len() / BYTES_PER_ROW;
+            if weight > MOST_ROWS {
+                return ControlFlow::Break(());
+            }
+            rows.push(decode(raw).map(|cell| (Bytes::copy_from_slice(row), cell)));
+            ControlFlow::Continue(())
+        });
+        visited.map_err(|error| Fault::Store(error.to_string()))?;
+        *read += weight.max(1);
+        (weight <= MOST_ROWS)
+            .then(|| rows.into_iter().collect())
+            .transpose()
+    }
+
+    fn audit_region(&self, state: &RegionState, region: Region, rows: &[(Bytes, Cell)]) {
+        let mut derived = RegionState::default();
+        for (row, cell) in rows {
+            for dot in cell.dots() {
+                check!(
+                    state.clock.contains(dot),
+                    "{dot} is stored in {region}, and is not in its clock"
+                );
+            }
+            self.take_in(&mut derived, row, cell);
+        }
+        // See rule 9 (digests).
+        let counts = |state: &RegionState| Tally {
+            next_deadline: 0,
+            ..state.tally()
+        };
+        let (counted, stored) = (counts(state), counts(&derived));
+        check!(
+            counted == stored,
+            "{region} counts {counted:?}, and stores {stored:?}"
+        );
+        check!(
+            state.tree.root() == derived.tree.root(),
+            "the Merkle tree of {region} is not that of its rows"
+        );
+        // See rule 10 (expiry).
+        check!(
+            state.expiry_index.sum() == derived.expiry_index.sum(),
+            "the deadlines of {region} are not those of its rows"
+        );
+        for of_key in rows.chunk_by(|_, next| !RowKey::is_head(&next.0)) {
+            self.audit_key(region, of_key);
+        }
+    }
+
+    /// Checks a key's summary and index rows against its elements. Its head row comes first.
+    fn audit_key(&self, region: Region, rows: &[(Bytes, Cell)]) {
+        let Some(((head_row, head), others)) = rows.split_first() else {
+            return;
+        };
+        let hides = head.hides();
+        let mut stored = KeySummary::default();
+        let (mut indexed, mut to_index) = (BTreeSet::new(), Vec::new());
+        for (row, cell) in others {
+            let mut cell = cell.clone();
+            cell.retain(|version| {
+                !hides
+                    .as_ref()
+                    .is_some_and(|hides| hides.contains(version.dot))
+            });
+            count_row(&mut stored, row, &cell, |row, cell| {
+                row_hash(self.hash_seed, row, cell)
+            });
+            match RowKey::split(row) {
+                Some((tag, _)) if tag.role() == RowRole::Index => {
+                    indexed.extend((!cell.is_empty()).then_some(row))
+                }
+                Some((tag, _)) => to_index.extend(index_of(head_row, tag, row, &cell)),
+                None => {}
+            }
+        }
+        let counts = |summary: &KeySummary| -> Vec<_> {
+            let of = |it: &KindSummary| {
+                (
+                    it.kind,
+                    [it.rows, it.count, it.side, it.shares, it.ending],
+                    it.digest,
+                )
+            };
+            summary
+                .parts
+                .iter()
+                .filter(|it| it.rows > 0)
+                .map(of)
+                .collect()
+        };
+        let (counted, stored) = (
+            head.summary().map(counts).unwrap_or_default(),
+            counts(&stored),
+        );
+        check!(
+            counted == stored,
+            "a key of {region} counts {counted:?}, and stores {stored:?}"
+        );
+        check!(
+            to_index.iter().all(|(row, _)| indexed.contains(row)),
+            "an element in {region} lacks its index row"
+        );
+    }
+}
+
+/// What changes whenever a region's rows do. `None` while they are not what its state says: a reservation's work is not
+/// counted yet, and rows that a range tombstone hides are still stored.
+fn version_of(state: &RegionState) -> Option<(u64, Ticket)> {
+    (state.fence.is_none() && state.clear.is_none()).then_some((state.incarnation, state.last))
+}

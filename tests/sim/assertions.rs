@@ -1,0 +1,83 @@
+//! The nodes' own assertions in the simulator: they find bugs before the checkers do, and no failure gets lost.
+
+use redynamo::base::invariant;
+use redynamo::base::rng::Rng;
+use redynamo::sim::{Choice, Plant, SimConfig, run};
+
+use super::campaign::run_watched;
+use super::simulate;
+
+/// How many of the seeds that can show a bug are tried. Nearly every one shows these.
+const TRIES: usize = 5;
+
+/// Passes if the first violation of some seed is a failed assertion with this message.
+fn is_asserted_first(plant: Plant, message: &str) {
+    let choice = Choice {
+        plant: Some(plant),
+        collections: plant.is_about_collections(),
+        ..Choice::default()
+    };
+    let can_show = |seed: &u64| {
+        let config = SimConfig::draw(&mut Rng::new(*seed));
+        plant.shows_in(&config) && config.old.is_empty()
+    };
+    for seed in (0..).filter(can_show).take(TRIES) {
+        let report = run_watched(seed, &choice);
+        let first = report.violations.first();
+        let by_checkers = report.violations.len() - report.failed_assertions.len();
+        println!(
+            "{plant:?}, seed {seed}: {by_checkers} violations by checkers, first of all {first:?}"
+        );
+        if first.is_some_and(|first| {
+            report.failed_assertions.contains(first) && first.contains(message)
+        }) {
+            return;
+        }
+    }
+    panic!("no assertion catches {plant:?} first");
+}
+
+#[test]
+fn an_assertion_catches_a_clock_that_is_joined_before_its_rows() {
+    is_asserted_first(Plant::ClockBeforeRows, "joins a clock before its rows");
+}
+
+#[test]
+fn an_assertion_catches_a_term_that_is_not_stored() {
+    is_asserted_first(Plant::TermsForgotten, "was granted, and");
+}
+
+#[test]
+fn an_assertion_catches_a_batch_that_lost_a_row() {
+    is_asserted_first(Plant::BatchTorn, "src/replica/audit.rs");
+}
+
+#[test]
+fn an_assertion_catches_a_missing_index_row() {
+    is_asserted_first(Plant::PlacesForgotten, "lacks its index row");
+}
+
+fn fail_in_a_task() {
+    tokio::spawn(async { invariant::fail(format_args!("the rule is broken")) });
+}
+
+#[test]
+fn a_failure_in_a_task_is_a_violation_of_its_seed_and_of_no_other() {
+    let choice = Choice::default();
+    let report = simulate(async {
+        fail_in_a_task();
+        run(1, &choice).await
+    });
+    assert_eq!(report.violations, report.failed_assertions);
+    assert!(matches!(&report.violations[..], [only] if only.ends_with("the rule is broken")));
+    assert_eq!(run_watched(1, &choice).violations, [""; 0]);
+}
+
+#[test]
+#[should_panic(expected = "the rule is broken")]
+fn a_failure_in_a_task_fails_a_scenario() {
+    simulate(async {
+        fail_in_a_task();
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+    });
+}
