@@ -22,22 +22,36 @@ use x509_cert::{Certificate, Version};
 #[derive(Debug, Clone)]
 pub struct Trust {
     certificates: Vec<CertificateDer<'static>>,
-    anchors: Vec<TrustAnchor<'static>>,
+    authorities: Vec<Authority>,
     algorithms: WebPkiSupportedAlgorithms,
     /// Whether a client must show a certificate.
     mandatory: bool,
 }
 
+/// A trusted certificate that may sign others.
+#[derive(Debug, Clone)]
+struct Authority {
+    certificate: Certificate,
+    anchor: TrustAnchor<'static>,
+}
+
+impl Authority {
+    fn of(der: &CertificateDer) -> Option<Authority> {
+        Some(Authority {
+            certificate: Certificate::from_der(der).ok().filter(is_authority)?,
+            anchor: webpki::anchor_from_trusted_cert(der).ok()?.to_owned(),
+        })
+    }
+}
+
+/// How many trusted authorities may stand above each other. Two that have signed each other would be followed for ever.
+const MAX_DEPTH: usize = 6;
+
 impl Trust {
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Trust {
-        let authorities = certificates
-            .iter()
-            .filter(|der| Certificate::from_der(der).is_ok_and(|one| is_authority(&one)));
-        let anchors = authorities
-            .filter_map(|der| Some(webpki::anchor_from_trusted_cert(der).ok()?.to_owned()));
         let algorithms = super::suites::provider().signature_verification_algorithms;
         Trust {
-            anchors: anchors.collect(),
+            authorities: certificates.iter().filter_map(Authority::of).collect(),
             certificates,
             algorithms,
             mandatory: true,
@@ -59,17 +73,16 @@ impl Trust {
         usage: KeyUsage,
         now: UnixTime,
     ) -> Result<(), Error> {
+        // An anchor of webpki has no dates.
+        let anchors: Vec<TrustAnchor> = self
+            .authorities
+            .iter()
+            .filter(|authority| self.is_in_force(&authority.certificate, now, MAX_DEPTH))
+            .map(|authority| authority.anchor.clone())
+            .collect();
         let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
-            leaf.verify_for_usage(
-                self.algorithms.all,
-                &self.anchors,
-                chain,
-                now,
-                usage,
-                None,
-                None,
-            )
-            .map(drop)
+            leaf.verify_for_usage(self.algorithms.all, &anchors, chain, now, usage, None, None)
+                .map(drop)
         });
         let Err(refusal) = verified else {
             return Ok(());
@@ -82,12 +95,27 @@ impl Trust {
             _ if self.certificates.contains(leaf) || self.has_signed_version_1(&parsed, now) => {
                 return Ok(());
             }
+            _ if !self.is_in_force(&parsed, now, MAX_DEPTH) => CertificateError::Expired,
             webpki::Error::UnknownIssuer | webpki::Error::UnsupportedCertVersion => {
                 CertificateError::UnknownIssuer
             }
             other => CertificateError::Other(rustls::OtherError(std::sync::Arc::new(other))),
         };
         Err(why.into())
+    }
+
+    /// Whether `now` lies within the dates of a certificate and of the trusted authorities above it. An authority that was
+    /// renewed under its name may be trusted twice; one of the two is enough.
+    fn is_in_force(&self, certificate: &Certificate, now: UnixTime, depth: usize) -> bool {
+        let body = &certificate.tbs_certificate;
+        if !(beginning(certificate)..=expiry(certificate)).contains(&now.as_secs()) {
+            return false;
+        }
+        if body.subject == body.issuer || depth == 0 {
+            return true;
+        }
+        let mut issuers = self.issuers(certificate).peekable();
+        issuers.peek().is_none() || issuers.any(|issuer| self.is_in_force(issuer, now, depth - 1))
     }
 
     /// Version 1 has no extensions, so the signature and the dates are all that there is to check. An authority with
@@ -97,11 +125,11 @@ impl Trust {
         let (Ok(signed), Some(signature)) = (body.to_der(), leaf.signature.as_bytes()) else {
             return false;
         };
-        let has_signed = |issuer: Certificate| {
+        let has_signed = |issuer: &Certificate| {
             let constraints = issuer.tbs_certificate.get::<pkix::NameConstraints>();
             matches!(constraints, Ok(None))
-                && now.as_secs() <= expiry(&issuer)
-                && public_key(&issuer)
+                && self.is_in_force(issuer, now, MAX_DEPTH)
+                && public_key(issuer)
                     .is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
         };
         body.version == Version::V1
@@ -109,13 +137,9 @@ impl Trust {
             && self.issuers(leaf).any(has_signed)
     }
 
-    fn issuers(&self, of: &Certificate) -> impl Iterator<Item = Certificate> {
-        let all = self
-            .certificates
-            .iter()
-            .filter_map(|der| Certificate::from_der(der).ok());
-        all.filter(is_authority)
-            .filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
+    fn issuers(&self, of: &Certificate) -> impl Iterator<Item = &Certificate> {
+        let all = self.authorities.iter().map(|one| &one.certificate);
+        all.filter(|issuer| issuer.tbs_certificate.subject == of.tbs_certificate.issuer)
     }
 
     /// When the first certificate of a chain expires, or the authority behind it; in seconds since the epoch.
@@ -126,7 +150,7 @@ impl Trust {
             .collect();
         let authority = chain
             .last()
-            .and_then(|last| self.issuers(last).map(|issuer| expiry(&issuer)).max());
+            .and_then(|last| self.issuers(last).map(expiry).max());
         chain
             .iter()
             .map(expiry)

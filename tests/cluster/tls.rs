@@ -323,6 +323,71 @@ fn files_that_openssl_makes_are_taken() {
 
 #[test]
 #[ignore = "needs openssl"]
+fn an_authority_that_has_expired_vouches_for_nobody() {
+    let made = Certificates::new();
+    fs::write(made.path("ca.ext"), "basicConstraints=CA:TRUE").unwrap();
+    fs::write(made.path("app.ext"), "basicConstraints=CA:FALSE").unwrap();
+    made.openssl("ecparam -genkey -name prime256v1 -out root.key");
+    made.openssl("req -new -key root.key -subj /CN=root -out root.csr");
+    made.openssl("req -new -key node.key -subj /CN=middle -out middle.csr");
+    made.openssl("req -new -key app.key -subj /CN=app -out app.csr");
+    for (age, days) in [("new", 30), ("old", -1)] {
+        let sign = format!("x509 -req -days {days} -extfile ca.ext");
+        made.openssl(&format!(
+            "{sign} -in root.csr -signkey root.key -out {age}-root.crt"
+        ));
+        made.openssl(&format!(
+            "{sign} -in middle.csr -CA new-root.crt -CAkey root.key -set_serial 1 -out {age}-middle.crt"
+        ));
+    }
+    for (issuer, key) in [("root", "root"), ("middle", "node")] {
+        let sign =
+            format!("x509 -req -in app.csr -CA new-{issuer}.crt -CAkey {key}.key -set_serial 2");
+        made.openssl(&format!("{sign} -out by-{issuer}-v1.crt"));
+        made.openssl(&format!("{sign} -extfile app.ext -out by-{issuer}-v3.crt"));
+    }
+    let (node, port) = made.node(&[]);
+    let path = made.path("trusted.crt");
+    for (trusted, issuer, expected) in [
+        ("new-root", "root", true),
+        ("old-root", "root", false),
+        ("old-root new-root", "root", true),
+        ("new-root new-middle", "middle", true),
+        ("new-root old-middle", "middle", false),
+        ("old-root new-middle", "middle", false),
+    ] {
+        let read = |name| fs::read_to_string(made.path(&format!("{name}.crt"))).unwrap();
+        fs::write(&path, trusted.split(' ').map(read).collect::<String>()).unwrap();
+        let set = node
+            .wire()
+            .call(&["CONFIG", "SET", "tls-ca-cert-file", &path]);
+        assert_eq!(set, "OK".into());
+        for version in ["v1", "v3"] {
+            let name = format!("by-{issuer}-{version}");
+            let verify = [
+                "verify",
+                "-CAfile",
+                &path,
+                &made.path(&format!("{name}.crt")),
+            ];
+            let by_openssl = Command::new("openssl").args(verify).output().unwrap();
+            assert_eq!(
+                by_openssl.status.success(),
+                expected,
+                "OpenSSL: {name}, {trusted}"
+            );
+            let client = made.client_of(&TLS13, Some((&name, "app")));
+            assert_eq!(
+                user_of(&client, port).is_some(),
+                expected,
+                "{name}, {trusted}"
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs openssl"]
 fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
     let made = Certificates::new();
     made.openssl("req -new -key app.key -subj /CN=pinned -out pinned.csr");
