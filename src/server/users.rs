@@ -5,7 +5,7 @@
 //! handshake, and one that starts asks the others before it serves.
 //!
 //! Files are one more way to make a change: at its start a node applies what was edited in its files since it last read
-//! them. So an old file undoes nothing that was changed in the cluster meanwhile.
+//! them. So an old file undoes nothing that was changed in the cluster meanwhile. A start removes no user.
 //!
 //! Users are not rows, because a node needs all of them before its first command, even without a quorum. Rights are
 //! checked at the client's node; a script carries its user's name to the node that runs it.
@@ -231,23 +231,30 @@ impl Server {
                 );
             }
         }
-        for name in before
-            .iter()
-            .flat_map(BTreeMap::keys)
-            .filter(|name| !declared.contains_key(*name))
-        {
-            self.users.remove(name);
+        // A forgotten flag or an empty mount looks like a removed line, and removing `default` would open all nodes.
+        let mut noted = before.unwrap_or_default();
+        let absent = noted.keys().filter(|name| !declared.contains_key(*name));
+        for name in absent.filter(|name| self.users.get(name).is_some()) {
+            let name = name.escape_ascii();
+            tracing::warn!(
+                "User '{name}' is no longer in this node's files, and stays as it is: ACL LOAD or ACL DELUSER removes a user"
+            );
         }
         // A password that is taken out of one node's file must not open all nodes.
         let password = requirepass(&self.settings.config());
-        let edited = store
-            .get(Space::Node, DECLARED_PASSWORD)?
-            .is_some_and(|before| before != password_digest(password));
+        let password_before = store.get(Space::Node, DECLARED_PASSWORD)?;
+        let edited = password_before
+            .as_ref()
+            .is_some_and(|before| *before != password_digest(password));
         if edited && password.is_some() && !declared.contains_key(DEFAULT_USER.as_bytes()) {
             self.users.set_requirepass(password);
         }
-        self.note_declared(declared);
-        self.note_declared_password();
+        // What is absent stays noted, so that its return does not count as an edit and undo later changes.
+        noted.extend(digests(declared));
+        self.note(DECLARED, write_digests(&noted));
+        if password.is_some() || password_before.is_none() {
+            self.note_declared_password();
+        }
         if let Err(error) = self.spread_users().await {
             tracing::warn!("the users could not be stored: {error}");
         }
@@ -256,12 +263,7 @@ impl Server {
 
     /// Remembers what the files say now.
     fn note_declared(&self, declared: &Declared) {
-        let mut digests = Vec::new();
-        for (name, user) in declared {
-            put_bytes(&mut digests, name);
-            digests.put_u128(digest(user));
-        }
-        self.note(DECLARED, digests);
+        self.note(DECLARED, write_digests(&digests(declared)));
     }
 
     fn note_declared_password(&self) {
@@ -349,6 +351,22 @@ fn password_digest(password: Option<PasswordHash>) -> Vec<u8> {
     password
         .map(|hash| hash.as_bytes().to_vec())
         .unwrap_or_default()
+}
+
+fn digests(declared: &Declared) -> BTreeMap<Bytes, u128> {
+    let users = declared.iter();
+    users
+        .map(|(name, user)| (name.clone(), digest(user)))
+        .collect()
+}
+
+fn write_digests(digests: &BTreeMap<Bytes, u128>) -> Vec<u8> {
+    let mut raw = Vec::new();
+    for (name, digest) in digests {
+        put_bytes(&mut raw, name);
+        raw.put_u128(*digest);
+    }
+    raw
 }
 
 fn read_digests(raw: Bytes) -> Decoded<BTreeMap<Bytes, u128>> {

@@ -207,7 +207,9 @@ fn an_edited_file_changes_users_and_an_old_one_undoes_nothing() {
     assert_eq!(node.serve().wire().say("ACL DELUSER a"), Value::Int(1));
     node.kill();
     fs::write(&file, "user a on >1\nuser b on >2\n").unwrap();
-    assert_eq!(known(node.serve()), [false, false, true, false]);
+    assert_eq!(known(node.serve()), [false, false, true, true]);
+    node.wait_until_it_says("User 'c' is no longer in this node's files");
+    assert_eq!(node.wire().say("ACL DELUSER c"), Value::Int(1));
 
     fs::write(&file, "user c on >1\nuser b +nosuch\n").unwrap();
     let cause = "users.acl:2: Error in applying operation '+nosuch'";
@@ -228,6 +230,53 @@ fn an_edited_file_changes_users_and_an_old_one_undoes_nothing() {
         ],
     );
     assert_eq!(known(&node), [true, false, false, true]);
+}
+
+#[test]
+fn a_start_without_the_file_removes_and_opens_nothing_and_its_return_undoes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, empty) = (dir.path().join("users.acl"), dir.path().join("empty.acl"));
+    fs::write(&file, "user default off\nuser app on >1 ~* +@all\n").unwrap();
+    fs::write(&empty, "").unwrap();
+    let mut cluster = Cluster::of(2, &[]);
+    let usual = cluster.nodes[1].words.clone();
+    let mut restart = |file: Option<&std::path::Path>, password: &str| {
+        let node = &mut cluster.nodes[1];
+        node.terminate();
+        node.words.clone_from(&usual);
+        if let Some(file) = file {
+            node.words
+                .extend(["--aclfile".to_owned(), file.display().to_string()]);
+        }
+        node.serve();
+        for node in &cluster.nodes {
+            eventually("app can log in", || {
+                login(node, &format!("app {password}")).is_some()
+            });
+            assert!(node.wire().say("GET k").error().starts_with("NOAUTH"));
+        }
+        login(&cluster.nodes[0], &format!("app {password}")).unwrap()
+    };
+    restart(Some(&file), "1");
+    restart(Some(&empty), "1");
+    ok(&mut restart(None, "1"), &["ACL SETUSER app resetpass >2"]);
+    restart(Some(&file), "2");
+}
+
+#[test]
+fn a_password_that_returns_after_a_start_without_it_undoes_no_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "node", &["--requirepass", "old"]);
+    let mut admin = login(node.serve(), "default old").unwrap();
+    ok(&mut admin, &["ACL SETUSER default resetpass >new"]);
+    let with_password = node.words.clone();
+    for words in [Vec::new(), with_password] {
+        node.terminate();
+        node.words = words;
+        node.serve();
+        let known = ["default old", "default new"].map(|user| login(&node, user).is_some());
+        assert_eq!(known, [false, true]);
+    }
 }
 
 #[test]
