@@ -10,7 +10,7 @@ pub type Outcome = Result<(), &'static str>;
 
 /// An experiment whose rule is right: no seed may fail.
 pub fn holds(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
-    let tally = Tally::of(number("REDYNAMO_SEEDS").unwrap_or(seeds), run);
+    let tally = Tally::of(number("REDYNAMO_SEEDS").unwrap_or(seeds), run, false);
     println!("{name}: {tally}");
     if let Some((seed, what)) = tally.first {
         panic!(
@@ -21,8 +21,9 @@ pub fn holds(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
 
 /// An experiment whose rule is wrong: some seed must fail, or the experiment is blind.
 pub fn is_caught(name: &str, seeds: u64, run: impl Fn(u64) -> Outcome) {
-    // Never fewer than it takes.
-    let tally = Tally::of(number("REDYNAMO_SEEDS").unwrap_or(seeds).max(seeds), run);
+    // The first seed that fails is enough, unless figures are asked for; and then never fewer than it takes.
+    let asked = number("REDYNAMO_SEEDS");
+    let tally = Tally::of(asked.unwrap_or(seeds).max(seeds), run, asked.is_none());
     println!("{name} (wrong on purpose): {tally}");
     assert!(
         tally.first.is_some() || tally.runs == 1,
@@ -39,7 +40,7 @@ struct Tally {
 }
 
 impl Tally {
-    fn of(count: u64, run: impl Fn(u64) -> Outcome) -> Tally {
+    fn of(count: u64, run: impl Fn(u64) -> Outcome, until_one_fails: bool) -> Tally {
         let seeds = number("REDYNAMO_SEED").map_or(0..count, |seed| seed..seed.saturating_add(1));
         let mut tally = Tally {
             runs: 0,
@@ -52,6 +53,9 @@ impl Tally {
             if let Err(what) = run(seed) {
                 *tally.failures.entry(what).or_default() += 1;
                 tally.first.get_or_insert((seed, what));
+                if until_one_fails {
+                    break;
+                }
             }
         }
         tally
