@@ -1,8 +1,10 @@
-//! What earlier versions wrote is still read: a data directory, a configuration file, and frames
-//! between nodes.
+//! What earlier versions wrote is still read: data directories, a configuration file, and frames between nodes.
 //!
-//! These files are never changed. A new format gets new ones beside them, from
-//! `REDYNAMO_FREEZE=tests/frozen/data-N.tar.gz cargo test --test cluster frozen`.
+//! The files in `tests/frozen` are never changed. A release gets new ones beside them; [`freeze`] is the recipe for its data:
+//!
+//! ```sh
+//! REDYNAMO_FORMER=path/to/redynamo REDYNAMO_FREEZE=tests/frozen/data-4-47040cb.tar.gz cargo test --test cluster data_of_0_2_0
+//! ```
 
 use std::path::Path;
 use std::process::Command;
@@ -12,10 +14,10 @@ use redynamo::base::codec::DecodeError;
 use redynamo::cluster::FEATURES;
 use redynamo::peer::{Request, Response};
 
-use super::process::Node;
+use super::process::{Node, eventually};
 use super::wire::{Value, Wire};
 
-/// What was written into the directory.
+/// What was written into every directory.
 const WRITTEN: &str = "
 SET text hello
 SET ends later EXAT 4102444800
@@ -45,8 +47,7 @@ SET there nine
 SELECT 0";
 
 /// What is seen of it: a command, and what its reply looks like.
-const SEEN: [(&str, &str); 20] = [
-    ("DBSIZE", "12"),
+const SEEN: [(&str, &str); 18] = [
     ("GET text", "hello"),
     ("EXPIRETIME ends", "4102444800"),
     ("GET count", "42"),
@@ -68,8 +69,32 @@ const SEEN: [(&str, &str); 20] = [
     ("SELECT 9", "OK"),
     ("GET there", "nine"),
     ("SELECT 0", "OK"),
-    ("INCR count", "43"),
 ];
+
+/// What 0.2.0 was given besides, along with [`LARGE`].
+const LIBRARY: &str =
+    "#!lua name=frozen\nredis.register_function('answer', function() return 42 end)";
+const USERS: [&str; 3] = [
+    "ACL SETUSER reader on >secret ~text +get",
+    "ACL SETUSER former on >secret +@all",
+    "ACL DELUSER former",
+];
+
+/// A value that compresses well, though no two of its blocks are equal.
+fn large(len: usize) -> String {
+    let block = |number| format!("{number:.<4096}");
+    (0..len / 4096).map(block).collect()
+}
+
+/// How a value in pages, one in a blob, and an element in pages are written and read, and their lengths.
+const LARGE: [(&str, &str, usize); 3] = [
+    ("SET paged", "GET paged", 1 << 20),
+    ("SET blob", "GET blob", 5 << 20),
+    ("HSET wide field", "HGET wide field", 100 << 10),
+];
+
+/// What is written into the two strings afterwards, and where. It lies in sectors over them.
+const PATCH: (usize, &str) = (70_000, "patched");
 
 fn unpack(archive: &str, into: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -85,12 +110,19 @@ fn unpack(archive: &str, into: &Path) {
     assert!(done.success());
 }
 
-fn check(wire: &mut Wire) {
+fn check(wire: &mut Wire, keys: i64) {
+    assert_eq!(wire.say("DBSIZE"), Value::Int(keys));
     for (command, expected) in SEEN {
         assert_eq!(shown(&wire.say(command)), expected, "{command}");
     }
     let siblings = wire.say("DYNAMO.GET siblings").field("siblings").clone();
-    assert_eq!(siblings.items().len(), 2, "{siblings:?}");
+    let siblings: Vec<String> = siblings.items().iter().map(shown).collect();
+    let holding = |value| siblings.iter().filter(|it| it.contains(value)).count();
+    assert_eq!(
+        (siblings.len(), holding("value one"), holding("value two")),
+        (2, 1, 1),
+        "{siblings:?}"
+    );
 }
 
 fn shown(value: &Value) -> String {
@@ -107,21 +139,19 @@ fn shown(value: &Value) -> String {
 }
 
 #[test]
-fn a_directory_of_the_first_version_is_taken_up() {
-    let place = tempfile::tempdir().unwrap();
-    if let Some(archive) = std::env::var_os("REDYNAMO_FREEZE") {
-        return freeze(place.path(), Path::new(&archive));
+fn data_of_0_1_0_opens_and_takes_writes() {
+    for archive in ["data-2.tar.gz", "data-2-d12b6ca.tar.gz"] {
+        let place = tempfile::tempdir().unwrap();
+        unpack(archive, place.path());
+        let mut node = Node::new(place.path(), "frozen", &[]);
+        check(&mut node.serve().wire(), 12);
+        assert_eq!(node.wire().say("INCR count"), Value::Int(43));
+        assert_eq!(node.terminate().code(), Some(0));
+        assert_eq!(node.serve().wire().say("GET count"), "43".into());
     }
-    unpack("data-2.tar.gz", place.path());
-    let mut node = Node::new(place.path(), "frozen", &[]);
-    node.serve();
-    check(&mut node.wire());
-    assert_eq!(node.terminate().code(), Some(0));
-    node.serve();
-    assert_eq!(node.wire().say("GET count"), "43".into());
 }
 
-/// The example file of commit d12b6ca, with every setting switched on.
+/// The example file of 0.1.0, with every setting switched on.
 fn first_configuration() -> String {
     let settings: Vec<&str> = include_str!("../frozen/redynamo-1.conf")
         .split("\n\n")
@@ -133,7 +163,7 @@ fn first_configuration() -> String {
 }
 
 #[test]
-fn a_configuration_file_of_the_first_version_is_taken_up() {
+fn a_configuration_file_of_0_1_0_is_read() {
     let place = tempfile::tempdir().unwrap();
     unpack("data-2-d12b6ca.tar.gz", place.path());
     let file = place.path().join("redynamo.conf");
@@ -143,28 +173,136 @@ fn a_configuration_file_of_the_first_version_is_taken_up() {
     let mut node = Node::new(place.path(), "frozen", &["--partitions", "16"]);
     node.config_file = Some(file);
     let mut wire = node.serve().wire();
-    check(&mut wire);
+    check(&mut wire, 12);
     let setting = wire.say("CONFIG GET slowlog-max-len");
     assert_eq!(shown(&setting), "[slowlog-max-len 77]");
 }
 
-fn freeze(place: &Path, archive: &Path) {
-    let mut node = Node::new(place, "frozen", &["--partitions", "16"]);
-    node.serve();
-    let mut wire = node.wire();
-    for line in WRITTEN.trim().lines() {
-        let reply = wire.say(line);
-        assert!(!reply.is_error(), "{line}: {reply:?}");
+/// Three nodes, of which two own each key and the third can stand in.
+fn trio(place: &Path) -> [Node; 3] {
+    let words =
+        "--cluster-name frozen --partitions 16 --replicas 2 --read-quorum 2 --write-quorum 2";
+    let words: Vec<&str> = words.split(' ').collect();
+    ["frozen-1", "frozen-2", "frozen-3"].map(|name| Node::new(place, name, &words))
+}
+
+fn join_the_first(nodes: &mut [Node]) {
+    let address = format!("127.0.0.1:{}", nodes[0].peer_port);
+    for node in &mut nodes[1..] {
+        node.words.extend(["--join".to_owned(), address.clone()]);
     }
-    assert_eq!(node.terminate().code(), Some(0));
+}
+
+/// A line of the node's `INFO`.
+fn info(node: &Node, name: &str) -> String {
+    let text = node.wire().say("INFO everything").text();
+    let value = |line: &str| Some(line.strip_prefix(name)?.strip_prefix(':')?.to_owned());
+    text.lines().find_map(value).unwrap()
+}
+
+fn hints(nodes: &[Node]) -> u64 {
+    let kept = |node| info(node, "hints").parse::<u64>().unwrap();
+    nodes.iter().map(kept).sum()
+}
+
+fn wait_until_ready(nodes: &[Node]) {
+    let is_ready =
+        |node| ["ready", "counted", "nodes_live"].map(|it| info(node, it)) == ["1", "1", "3"];
+    eventually("all are ready", || nodes.iter().all(is_ready));
+}
+
+/// Has the release in `REDYNAMO_FORMER` write the directories of a [`trio`]. The third node stops before the first write, so
+/// the others keep hints for it. The file `hints` says how many.
+fn freeze(archive: &Path) {
+    let place = tempfile::tempdir().unwrap();
+    let mut nodes = trio(place.path());
+    for (node, port) in nodes.iter_mut().zip(9_001..) {
+        node.build = Some(std::env::var_os("REDYNAMO_FORMER").unwrap().into());
+        // The directories remember these addresses, which no other test uses.
+        node.peer_port = port;
+        let words = "--bind 127.0.0.1 127.0.2.1 --cluster-announce-ip 127.0.2.1";
+        node.words.extend(words.split(' ').map(str::to_owned));
+    }
+    join_the_first(&mut nodes);
+    for node in &mut nodes {
+        node.serve();
+    }
+    wait_until_ready(&nodes);
+    assert_eq!(nodes[2].terminate().code(), Some(0));
+    let mut wire = nodes[0].wire();
+    let mut write = |line: &str, last: Option<&str>| {
+        let reply = wire.call(&line.split(' ').chain(last).collect::<Vec<_>>());
+        assert!(!reply.is_error(), "{line}: {reply:?}");
+    };
+    for line in WRITTEN.trim().lines().chain(USERS) {
+        write(line, None);
+    }
+    write("FUNCTION LOAD", Some(LIBRARY));
+    for (set, _, len) in LARGE {
+        write(set, Some(&large(len)));
+    }
+    for key in ["paged", "blob"] {
+        write(&format!("SETRANGE {key} {}", PATCH.0), Some(PATCH.1));
+    }
+    let kept = hints(&nodes[..2]).to_string();
+    std::fs::write(place.path().join("hints"), kept).unwrap();
+    for node in &mut nodes[..2] {
+        assert_eq!(node.terminate().code(), Some(0));
+    }
     let tar = Command::new("tar")
         .args(["--sparse", "-czf"])
         .arg(archive)
         .arg("-C")
-        .arg(place)
-        .arg("frozen")
+        .arg(place.path())
+        .arg("hints")
+        .args(nodes.iter().map(|node| &node.name))
         .status();
     assert!(tar.unwrap().success());
+}
+
+/// Checks all that [`freeze`] wrote.
+fn check_0_2_0(node: &Node) {
+    let mut wire = node.wire();
+    check(&mut wire, 15);
+    assert_eq!(wire.say("FCALL answer 0"), Value::Int(42));
+    for (_, get, len) in LARGE {
+        let mut value = large(len);
+        if get.starts_with("GET") {
+            value.replace_range(PATCH.0..PATCH.0 + PATCH.1.len(), PATCH.1);
+        }
+        assert!(wire.say(get).text() == value, "{get}");
+    }
+    assert_eq!(shown(&wire.say("ACL USERS")), "[default reader]");
+    assert!(wire.say("AUTH reader wrong").is_error());
+    assert_eq!(wire.say("AUTH reader secret"), "OK".into());
+    assert_eq!(wire.say("GET text"), "hello".into());
+    assert!(wire.say("GET count").error().starts_with("NOPERM"));
+}
+
+#[test]
+fn data_of_0_2_0_opens_and_its_hints_are_delivered() {
+    if let Some(archive) = std::env::var_os("REDYNAMO_FREEZE") {
+        freeze(Path::new(&archive));
+    }
+    let place = tempfile::tempdir().unwrap();
+    unpack("data-4-47040cb.tar.gz", place.path());
+    let kept = std::fs::read_to_string(place.path().join("hints")).unwrap();
+    let kept: u64 = kept.parse().unwrap();
+    let mut nodes = trio(place.path());
+    assert!(kept > 0 && nodes[0].dir.join("blobs").read_dir().unwrap().count() > 0);
+    join_the_first(&mut nodes);
+    nodes[0].serve();
+    nodes[1].serve();
+    assert_eq!(hints(&nodes[..2]), kept);
+    nodes[2].serve();
+    eventually("the hints are delivered", || hints(&nodes) == 0);
+    let delivered = |node: &Node| node.figure("redynamo_hints_delivered_total");
+    assert_eq!(nodes.iter().map(delivered).sum::<u64>(), kept);
+    wait_until_ready(&nodes);
+    eventually("the third node has the users", || {
+        nodes[2].wire().say("ACL USERS").items().len() == 2
+    });
+    nodes.iter().for_each(check_0_2_0);
 }
 
 /// The frames of one kind in `frames-0.2.0.txt`, whose header says how they were made.
