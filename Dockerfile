@@ -1,6 +1,6 @@
 # A node in a container. Data is in /data; clients on 6379, nodes on 16379, metrics on 26379.
 #
-#   docker build -t redynamo .
+#   docker build -t redynamo --build-arg SOURCE_COMMIT="$(git rev-parse HEAD)" .
 #   docker run -p 6379:6379 -v data:/data redynamo
 #   docker run --restart on-failure redynamo     (a disk that hangs ends the process, with one line that says so)
 #   docker run redynamo --requirepass secret --maxmemory 1gb
@@ -17,6 +17,8 @@
 FROM rust:1-bookworm AS build
 WORKDIR /src
 COPY . .
+# For --version and INFO, since .git is not copied. Without it they say "unknown".
+ARG SOURCE_COMMIT
 RUN cargo build --release --locked
 
 FROM debian:bookworm-slim

@@ -27,8 +27,10 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
 use crate::config::{ConfigError, REDIS_VERSION, Settings, Sources};
 use crate::server::observe::survey::{doctor, status};
+use crate::storage::FORMAT_VERSION;
 use crate::tls::TlsError;
 
 /// The variable in which redis-cli looks for a password.
@@ -432,8 +434,7 @@ async fn look(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<
 
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "v={} redis_version={REDIS_VERSION} bits={}",
-        env!("CARGO_PKG_VERSION"),
+        "v={OWN_VERSION} redis_version={REDIS_VERSION} bits={} commit={OWN_COMMIT} data_format={FORMAT_VERSION}",
         usize::BITS
     )
 });

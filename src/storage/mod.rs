@@ -50,7 +50,7 @@ pub use blobs::{BlobWriter, Blobs};
 pub use committer::{CommitWait, Committer, SyncPolicy, Ticket};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
-pub use format::{Fingerprint, OpenError};
+pub use format::{FORMAT_VERSION, Fingerprint, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;
 pub use staged::Staged;

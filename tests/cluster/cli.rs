@@ -29,10 +29,12 @@ use support::{redynamo, text};
 fn version_and_help_go_to_standard_output() {
     let output = redynamo(&["--version"], "");
     assert_eq!(output.status.code(), Some(0));
-    assert!(
-        text(&output.stdout).starts_with("redynamo v=0.1.0 redis_version=7.2."),
-        "{}",
-        text(&output.stdout)
+    let (version, commit, bits) = (env!("CARGO_PKG_VERSION"), env!("BUILT_FROM"), usize::BITS);
+    assert_eq!(
+        text(&output.stdout),
+        format!(
+            "redynamo v={version} redis_version=7.2.4 bits={bits} commit={commit} data_format=4\n"
+        )
     );
     let output = redynamo(&["--help"], "");
     assert_eq!(output.status.code(), Some(0));

@@ -6,7 +6,6 @@
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Instant;
@@ -21,8 +20,8 @@ use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSIO
 use redynamo::peer::{Request, Response};
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
-use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports, holdings};
-use super::wire::{Value, Wire, request};
+use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
+use super::wire::Value;
 
 /// Another program, as its neighbours see it.
 struct Program {
@@ -264,6 +263,19 @@ fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
 }
 
 #[test]
+fn info_names_the_version_the_commit_and_the_data_format() {
+    let cluster = Cluster::of(1, &[]);
+    let info = cluster.nodes[0].wire().say("INFO").text();
+    for line in [
+        concat!("redynamo_version:", env!("CARGO_PKG_VERSION")),
+        concat!("redynamo_commit:", env!("BUILT_FROM")),
+        "redynamo_data_format:4",
+    ] {
+        assert!(info.lines().any(|it| it == line), "no {line} in {info}");
+    }
+}
+
+#[test]
 fn a_dialler_of_0_1_0_is_refused_with_advice() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _listener, membership) = joined_by(&V0_2_0, dir.path());
@@ -340,81 +352,142 @@ fn a_cluster_that_was_stopped_as_0_1_0_starts_whole_on_this_version() {
     }
 }
 
-/// Writes rounds of a string, a member and an increment until `is_over`; answers for each round which were acknowledged.
-fn write_rounds(port: u16, (rounds, is_over): (&AtomicUsize, &AtomicBool)) -> Vec<[bool; 3]> {
-    let mut acknowledged = Vec::new();
-    while !is_over.load(Ordering::Relaxed) {
-        let Ok(mut wire) = Wire::open(port) else {
-            thread::sleep(TIMEOUT / 1_000);
-            continue;
-        };
-        let n = acknowledged.len();
-        let requests = [
-            request(&["SET", &format!("{port}:{n}"), "v"]),
-            request(&["SADD", &format!("{port}:set:{}", n % 16), &n.to_string()]),
-            request(&["INCR", &format!("{port}:count")]),
-        ];
-        let is_sent = wire.send(&requests.concat()).is_ok();
-        let round = [(); 3].map(|()| is_sent && wire.read().is_ok_and(|it| !it.is_error()));
-        rounds.fetch_add(usize::from(round == [true; 3]), Ordering::Relaxed);
-        acknowledged.push(round);
-        thread::sleep(TIMEOUT / 30_000);
-    }
-    acknowledged
-}
+mod long {
+    use std::path::PathBuf;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-#[test]
-fn a_cluster_of_a_former_release_is_upgraded_node_by_node_and_loses_nothing() {
-    let Some(former) = std::env::var_os("REDYNAMO_FORMER") else {
-        return println!("left out: REDYNAMO_FORMER names no build");
-    };
-    let mut cluster = Cluster::placed(3, &[], |node| node.build = Some(former.clone().into()));
-    let (ports, rounds, is_over) = (cluster.ports(), AtomicUsize::new(0), AtomicBool::new(false));
-    let go_on = || {
-        let enough = rounds.load(Ordering::Relaxed) + 1_500;
-        eventually("writes go on", || rounds.load(Ordering::Relaxed) > enough);
-    };
-    let written: Vec<_> = thread::scope(|scope| {
-        let shared = (&rounds, &is_over);
-        let write = |&port: &u16| scope.spawn(move || write_rounds(port, shared));
-        let writers: Vec<_> = ports.iter().map(write).collect();
-        let upgrading = scope.spawn(|| {
-            for at in 0..3 {
-                go_on();
-                cluster.nodes[at].terminate();
-                cluster.nodes[at].build = None;
-                cluster.nodes[at].serve();
-                cluster.wait_until_whole();
-            }
-            go_on();
-        });
-        let upgraded = upgrading.join();
-        is_over.store(true, Ordering::Relaxed);
-        upgraded.unwrap();
-        writers.into_iter().map(|it| it.join().unwrap()).collect()
-    });
-    let mut wire = cluster.nodes[0].wire();
-    for (port, written) in ports.iter().zip(written) {
-        for (n, [string, member, _]) in written.iter().enumerate() {
-            let key = format!("{port}:{n}");
-            assert!(!string || wire.call(&["GET", &key]) == "v".into(), "{key}");
-            let asked = format!("SISMEMBER {port}:set:{} {n}", n % 16);
-            assert!(!member || wire.say(&asked) == Value::Int(1), "{asked}");
-            eventually("all owners hold it", || {
-                let held = holdings(&wire.call(&["DYNAMO.WHERE", &key]));
-                held.iter().all(|dots| dots.is_some() && *dots == held[0])
-            });
+    use super::super::process::{holdings, program};
+    use super::super::wire::{Wire, request};
+    use super::*;
+
+    /// Writes rounds of a string, a member and an increment until `is_over`; answers for each round which were acknowledged.
+    fn write_rounds(port: u16, (rounds, is_over): (&AtomicUsize, &AtomicBool)) -> Vec<[bool; 3]> {
+        let mut acknowledged = Vec::new();
+        while !is_over.load(Ordering::Relaxed) {
+            let Ok(mut wire) = Wire::open(port) else {
+                thread::sleep(TIMEOUT / 1_000);
+                continue;
+            };
+            let n = acknowledged.len();
+            let requests = [
+                request(&["SET", &format!("{port}:{n}"), "v"]),
+                request(&["SADD", &format!("{port}:set:{}", n % 16), &n.to_string()]),
+                request(&["INCR", &format!("{port}:count")]),
+            ];
+            let is_sent = wire.send(&requests.concat()).is_ok();
+            let round = [(); 3].map(|()| is_sent && wire.read().is_ok_and(|it| !it.is_error()));
+            rounds.fetch_add(usize::from(round == [true; 3]), Ordering::Relaxed);
+            acknowledged.push(round);
+            thread::sleep(TIMEOUT / 30_000);
         }
-        let increments = written.iter().filter(|[.., counted]| *counted).count();
-        let count: usize = wire
-            .say(&format!("GET {port}:count"))
-            .text()
-            .parse()
-            .unwrap();
-        println!(
-            "{port}: {increments} of {} rounds, counted {count}",
-            written.len()
+        acknowledged
+    }
+
+    /// Writes large values through each node, patches them through the next, and reads them from all owners through the third.
+    /// So loans and patches pass between the versions in both directions.
+    fn exchange_large_values(cluster: &Cluster, round: usize) {
+        let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
+        for at in 0..6 {
+            let (key, mut value) = (
+                format!("large:{round}:{at}"),
+                at.to_string().repeat(5 << 20),
+            );
+            assert_eq!(wires[at % 3].call(&["SET", &key, &value]), "OK".into());
+            let patched = wires[(at + 1) % 3].call(&["SETRANGE", &key, "70000", "patched"]);
+            assert_eq!(patched, Value::Int(5 << 20));
+            value.replace_range(70_000..70_007, "patched");
+            let read = wires[(at + 2) % 3].call(&["DYNAMO.WITH", "R", "3", "GET", &key]);
+            assert!(read.text() == value, "{key}");
+        }
+    }
+
+    /// Checks that `doctor` names the builds while they differ, whichever node it asks first.
+    fn check_builds(cluster: &Cluster, upgraded: usize) {
+        let names: Vec<&str> = cluster.nodes.iter().map(|it| &it.name[..]).collect();
+        let (new, old) = names.split_at(upgraded);
+        let build = format!("{} ({})", env!("CARGO_PKG_VERSION"), env!("BUILT_FROM"));
+        let expected = if old.is_empty() {
+            "all nodes run the same version".to_owned()
+        } else {
+            let (old, new) = (old.join(", "), new.join(", "));
+            format!("versions differ: \"0.2.0\" at {old}; \"{build}\" at {new}")
+        };
+        for port in cluster.ports() {
+            let doctor = program()
+                .args(["doctor", "--port", &port.to_string()])
+                .output();
+            let said = String::from_utf8(doctor.unwrap().stdout).unwrap();
+            assert!(said.contains(&expected), "{said}");
+        }
+    }
+
+    #[test]
+    #[ignore = "long: needs a build of 0.2.0 in REDYNAMO_FORMER"]
+    fn a_cluster_of_0_2_0_is_upgraded_node_by_node_and_loses_nothing() {
+        let former = std::env::var_os("REDYNAMO_FORMER").map(PathBuf::from);
+        let former = former.expect("REDYNAMO_FORMER names a build of 0.2.0 (commit 47040cb)");
+        let mut cluster = Cluster::placed(3, &[], |node| node.build = Some(former.clone()));
+        let mut wire = cluster.nodes[0].wire();
+        assert_eq!(
+            wire.say("ACL SETUSER reader on >secret ~* +get"),
+            "OK".into()
         );
-        assert!((increments..=written.len()).contains(&count));
+        let (ports, rounds, is_over) =
+            (cluster.ports(), AtomicUsize::new(0), AtomicBool::new(false));
+        let go_on = || {
+            // In steps, each with its own time limit, so that a slow machine is not taken for a stalled cluster.
+            for _ in 0..10 {
+                let enough = rounds.load(Ordering::Relaxed) + 100;
+                eventually("writes go on", || rounds.load(Ordering::Relaxed) > enough);
+            }
+        };
+        let written: Vec<_> = thread::scope(|scope| {
+            let shared = (&rounds, &is_over);
+            let write = |&port: &u16| scope.spawn(move || write_rounds(port, shared));
+            let writers: Vec<_> = ports.iter().map(write).collect();
+            let upgrading = scope.spawn(|| {
+                for at in 0..3 {
+                    go_on();
+                    cluster.nodes[at].terminate();
+                    cluster.nodes[at].build = None;
+                    cluster.nodes[at].serve();
+                    cluster.wait_until_whole();
+                    exchange_large_values(&cluster, at);
+                    check_builds(&cluster, at + 1);
+                }
+                go_on();
+            });
+            let upgraded = upgrading.join();
+            is_over.store(true, Ordering::Relaxed);
+            upgraded.unwrap();
+            writers.into_iter().map(|it| it.join().unwrap()).collect()
+        });
+        for node in &cluster.nodes {
+            assert_eq!(node.wire().say("AUTH reader secret"), "OK".into());
+        }
+        let mut wire = cluster.nodes[0].wire();
+        for (port, written) in ports.iter().zip(written) {
+            for (n, [string, member, _]) in written.iter().enumerate() {
+                let key = format!("{port}:{n}");
+                assert!(!string || wire.call(&["GET", &key]) == "v".into(), "{key}");
+                let asked = format!("SISMEMBER {port}:set:{} {n}", n % 16);
+                assert!(!member || wire.say(&asked) == Value::Int(1), "{asked}");
+                eventually("all owners hold it", || {
+                    let held = holdings(&wire.call(&["DYNAMO.WHERE", &key]));
+                    held.iter().all(|dots| dots.is_some() && *dots == held[0])
+                });
+            }
+            let increments = written.iter().filter(|[.., counted]| *counted).count();
+            let count: usize = wire
+                .say(&format!("GET {port}:count"))
+                .text()
+                .parse()
+                .unwrap();
+            println!(
+                "{port}: {increments} of {} rounds, counted {count}",
+                written.len()
+            );
+            assert!((increments..=written.len()).contains(&count));
+        }
     }
 }

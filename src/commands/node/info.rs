@@ -19,6 +19,9 @@ pub const REDIS_VERSION: &str = "7.2.4";
 /// This store's own version.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The commit that it was built from: see `build.rs`.
+pub const OWN_COMMIT: &str = env!("BUILT_FROM");
+
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let asked: Vec<String> = call.args[1..]
         .iter()

@@ -11,12 +11,13 @@ use crate::commands::core::facts::{
     MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
 };
 use crate::commands::core::host::Host;
-use crate::commands::node::info::OWN_VERSION;
+use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
 use crate::config::Supervised;
 use crate::metrics::{self, BUCKETS_US};
 use crate::node::Node;
 use crate::replica::HintStats;
 use crate::server::Server;
+use crate::storage::FORMAT_VERSION;
 use crate::storage::StoreUsage;
 
 /// Collects all facts of this node.
@@ -339,6 +340,8 @@ fn identity(server: &Server) -> Vec<(&'static str, String)> {
         |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
     vec![
         ("redynamo_version", OWN_VERSION.to_owned()),
+        ("redynamo_commit", OWN_COMMIT.to_owned()),
+        ("redynamo_data_format", FORMAT_VERSION.to_string()),
         ("node_id", server.node().me.to_string()),
         ("node_name", text(|member| member.name)),
         ("zone", text(|member| member.zone)),

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
+use crate::cluster::is_supported;
 use crate::commands::core::host::Host;
 use crate::commands::node::info::render;
 use crate::node::{Describes, Node};
@@ -53,6 +54,8 @@ pub struct SurveyedNode {
 pub struct Own {
     /// Every line of INFO.
     pub info: BTreeMap<String, String>,
+    /// The feature bits that it announces.
+    pub features: u64,
     /// Its settings.
     pub settings: BTreeMap<String, String>,
     /// The others, as it sees them.
@@ -118,9 +121,10 @@ impl Own {
                 .collect(),
             _ => BTreeMap::new(),
         };
-        let others = items(members)
-            .iter()
-            .filter(|node| text(field(node, "myself")) != "true");
+        let is_itself = |node: &&Reply| text(field(node, "myself")) == "true";
+        let itself = items(members).iter().find(is_itself);
+        let features = itself.and_then(|node| int(field(node, "features")));
+        let others = items(members).iter().filter(|node| !is_itself(node));
         let peers = others.map(|node| Peer {
             name: text(field(node, "name")),
             live: text(field(node, "live")) == "true",
@@ -129,9 +133,26 @@ impl Own {
         let info = text(info).lines().filter_map(pair).collect();
         Own {
             info,
+            features: features.unwrap_or(0).cast_unsigned(),
             settings,
             peers: peers.collect(),
             hot_keys: Vec::new(),
+        }
+    }
+
+    /// The node's version. The release 0.2.0 calls itself 0.1.0, and differs from that one by its features.
+    pub fn version(&self) -> &str {
+        match self.text("redynamo_version") {
+            "0.1.0" if is_supported(self.features) => "0.2.0",
+            version => version,
+        }
+    }
+
+    /// Its version, with the commit if it names one.
+    pub fn build(&self) -> String {
+        match self.text("redynamo_commit") {
+            "" => self.version().to_owned(),
+            commit => format!("{} ({commit})", self.version()),
         }
     }
 

@@ -316,7 +316,7 @@ fn settings(survey: &Survey) -> Vec<Finding> {
 }
 
 fn versions(survey: &Survey) -> Vec<Finding> {
-    let versions = by_value(survey, |_, own| own.text("redynamo_version").to_owned());
+    let versions = by_value(survey, |_, own| own.build());
     let advice = "fine while you upgrade, one node at a time; not for long";
     different(&versions)
         .map(|who| doubtful(format!("versions differ: {who}"), advice))
@@ -394,6 +394,7 @@ pub(crate) mod tests {
                  foreground_p99_us:1500 storage_disk_bytes:2097152 disk_free_bytes:900 disk_size_bytes:1000 hints:0 \
                  maxclients:10000 open_files_limit:100000 oldest_unverified_seconds:5 redynamo_version:0.1.0",
             ),
+            features: 0x7f,
             settings: pairs("write-quorum:2 max-clock-skew-ms:500"),
             peers: names
                 .iter()
@@ -445,7 +446,7 @@ pub(crate) mod tests {
         fn says(survey: &mut Survey, name: &str, value: &str) {
             own(survey).info.insert(name.to_owned(), value.to_owned());
         }
-        let faults: [(Fault, &str); 14] = [
+        let faults: [(Fault, &str); 15] = [
             (
                 |all| all.nodes[1].own = Err("it refuses".into()),
                 "node-2 does not answer: it refuses",
@@ -495,8 +496,12 @@ pub(crate) mod tests {
                 "'write-quorum' differs: \"1\" at node-2; \"2\" at node-1, node-3",
             ),
             (
-                |all| says(all, "redynamo_version", "0.2.0"),
+                |all| own(all).features = 0x1fff,
                 "versions differ: \"0.1.0\" at node-1, node-3; \"0.2.0\" at node-2",
+            ),
+            (
+                |all| says(all, "redynamo_commit", "abcdef0"),
+                "versions differ: \"0.1.0\" at node-1, node-3; \"0.1.0 (abcdef0)\" at node-2",
             ),
             (
                 |all| says(all, "sync_overdue", "7"),

@@ -38,7 +38,7 @@ pub const COLUMNS: [Column; 11] = [
     ("UNVERIFIED", |_, own| {
         duration(own.number("oldest_unverified_seconds"))
     }),
-    ("VERSION", |_, own| own.text("redynamo_version").to_owned()),
+    ("VERSION", |_, own| own.version().to_owned()),
 ];
 
 /// How a node is, in a word or two.
