@@ -13,8 +13,8 @@ use crate::base::rng::Rng;
 const RECORDED: &str = "?open,openat,close,lseek,write,pwrite64,ftruncate,fsync,fdatasync,?rename,?renameat,renameat2,\
     ?unlink,unlinkat,?rmdir,?mkdir,mkdirat,?readlink,readlinkat";
 
-/// Calls of one kind that a process may make before the workload begins.
-const STARTUP_CALLS: u64 = 20;
+/// So many opens and writes never fail. A fault applies to each thread, and the test harness must get through its own.
+pub(super) const SPARED_CALLS: u64 = 20;
 
 /// A system call that has succeeded, but for `Failed`.
 #[derive(Debug)]
@@ -72,9 +72,13 @@ impl Fault {
         };
         let names = calls.split(',').map(|name| name.trim_start_matches('?'));
         let count = names.filter_map(|name| last.counts.get(name)).max();
-        let spared = if calls == "openat" { STARTUP_CALLS } else { 0 };
+        let spared = if matches!(calls, "openat" | "write") {
+            SPARED_CALLS
+        } else {
+            0
+        };
         // The first process has its fault early, while the directory is made or migrated.
-        let first = spared + 1 + rng.below(count.map_or(100, |count| *count));
+        let first = spared + 1 + rng.below(count.map_or(100, |count| count.saturating_sub(spared)));
         let until = first + times - 1;
         Some(Fault(format!(
             "inject={calls}:{effect}:when={first}..{until}"

@@ -12,6 +12,7 @@ use std::process::Command;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::trace::SPARED_CALLS;
 use crate::base::rng::Rng;
 use crate::storage::room::Room;
 use crate::storage::tables::tests::{add_run, key, make_former_database, noise};
@@ -271,6 +272,8 @@ pub fn make_format_2(dir: &Path, seed: u64) -> u64 {
 
 /// The child's whole life.
 pub(super) fn run(plan: &Plan) {
+    // From here on any call may fail.
+    (0..SPARED_CALLS).for_each(|_| fs::write("/dev/null", "-").unwrap());
     let mut rng = Rng::new((plan.seed << 8) | plan.process);
     let steps = STEPS.map(|(step, times)| vec![step; times]).concat();
     let mut open = None;
