@@ -1,7 +1,7 @@
 //! Memory that runs short, so that seeds meet the refusals of `maxmemory`.
 //!
-//! The nodes ask the real [headroom](crate::base::headroom), whose gauge is simulated: at each reading the seed decides
-//! whether memory is exhausted. So a command may be refused at any point at which it asks. The allocator plays no part, and
+//! The nodes ask the real [headroom](crate::base::headroom), whose gauge is simulated: for each moment the seed decides
+//! whether memory is exhausted. So a command may be refused while it reads, commits or travels. The allocator plays no part, and
 //! each thread has its own headroom, so one seed is still one run.
 //!
 //! Only large work is ever refused, and clients send some of it meanwhile. An `OOM` reply says that nothing was done, and
@@ -10,6 +10,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::clients::SimClient;
 use super::history::{Deed, SimKey};
@@ -19,53 +20,63 @@ use crate::base::id::Db;
 use crate::base::rng::Rng;
 use crate::resp::Reply;
 
+/// So high that the claims of small runs do not add up to it.
 const LIMIT: usize = 1 << 30;
-/// What work seems to take between two readings: it has to claim memory after some dozen rows.
-const GROWTH: u64 = STEP as u64 / 32;
 /// Members that one `SADD` adds: enough that their commit has to claim memory.
 const MEMBERS: usize = 100;
 
 struct Gauge {
     rng: Rng,
-    /// The chance that a reading finds no memory.
+    /// The chance that there is no memory at some moment.
     chance: f64,
+    /// The moment of the last reading.
+    moment: Instant,
+    is_exhausted: bool,
+    /// What work takes between two readings. If nothing, only its commit has to claim memory.
+    growth: u64,
     taken: u64,
 }
 
 thread_local! {
-    static GAUGE: RefCell<Gauge> = RefCell::new(Gauge { rng: Rng::new(0), chance: 0.0, taken: 0 });
+    static GAUGE: RefCell<Option<Gauge>> = const { RefCell::new(None) };
 }
+
+/// Reads the gauge. It is drawn once for each moment, or work that reads it often would always be refused.
+fn read<T: Default>(reading: impl FnOnce(&Gauge) -> T) -> T {
+    GAUGE.with_borrow_mut(|gauge| {
+        let Some(gauge) = gauge else {
+            return T::default();
+        };
+        if gauge.moment != Instant::now() {
+            gauge.moment = Instant::now();
+            gauge.is_exhausted = gauge.rng.chance(gauge.chance);
+            gauge.growth = gauge.rng.below(2) * STEP as u64;
+        }
+        gauge.taken += gauge.growth;
+        reading(gauge)
+    })
+}
+
+const READINGS: MemoryGauge = MemoryGauge {
+    resident: |_| read(|gauge| if gauge.is_exhausted { LIMIT + 1 } else { 0 }),
+    taken_by_thread: || read(|gauge| gauge.taken),
+};
 
 /// Memory is short for all nodes of this thread, until this is dropped.
 pub(super) struct Shortage(());
 
-const READINGS: MemoryGauge = MemoryGauge {
-    resident: |_| {
-        GAUGE.with_borrow_mut(|it| {
-            if it.rng.chance(it.chance) {
-                LIMIT + 1
-            } else {
-                0
-            }
-        })
-    },
-    taken_by_thread: || {
-        GAUGE.with_borrow_mut(|it| {
-            it.taken += GROWTH;
-            it.taken
-        })
-    },
-};
-
 impl Shortage {
-    /// Begins a shortage in which a reading finds no memory with this chance.
+    /// Begins a shortage in which there is no memory at any one moment with this chance.
     pub(super) fn begin(chance: f64, rng: Rng) -> Shortage {
         Headroom::separate_this_thread();
-        GAUGE.set(Gauge {
+        GAUGE.set(Some(Gauge {
             rng,
             chance,
+            moment: Instant::now(),
+            is_exhausted: false,
+            growth: 0,
             taken: 0,
-        });
+        }));
         HEADROOM.set_limit(LIMIT, READINGS);
         Shortage(())
     }
@@ -74,6 +85,7 @@ impl Shortage {
 impl Drop for Shortage {
     fn drop(&mut self) {
         HEADROOM.set_limit(usize::MAX, READINGS);
+        GAUGE.set(None);
     }
 }
 
