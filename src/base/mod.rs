@@ -18,3 +18,4 @@ pub mod rdb;
 pub mod rng;
 pub mod scratch;
 pub mod sha1;
+pub mod wording;

@@ -46,13 +46,24 @@ pub enum LargeText {
     Lent(Loan),
 }
 
+/// Why the bytes of a text cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TextError {
+    /// The text is neither whole nor open.
+    #[error("the bytes of a large value are not at hand")]
+    NotAtHand,
+    /// The store failed, in its own words.
+    #[error("{0}")]
+    Store(String),
+}
+
 /// Bytes that never change, read a range at a time by any thread. Reading may block on a disk.
 pub trait TextSource: Any + Send + Sync {
     /// How many there are.
     fn size(&self) -> usize;
 
     /// The bytes of a range that lies within them, or why they cannot be read.
-    fn read(&self, range: Range<usize>) -> Result<Bytes, String>;
+    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError>;
 }
 
 /// A text in the store: zeros, over them its extents, over those its pages, and over those its sectors.
@@ -185,13 +196,13 @@ impl Text {
     }
 
     /// Some bytes of a text that is whole or open; those that it has of `range`.
-    pub fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+    pub fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let range = range.start.min(self.len())..range.end.min(self.len());
         match (self, self.large()) {
             _ if range.is_empty() => Ok(Bytes::new()),
             (Text::Whole(bytes), _) => Ok(bytes.slice(range)),
             (_, Some(LargeText::Open(source))) => source.read(range),
-            _ => Err("the bytes of a large value are not at hand".into()),
+            _ => Err(TextError::NotAtHand),
         }
     }
 

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::client::{NodeClient, field, items, text};
 use super::survey::{Entrance, SurveyedNode, connect};
+use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
 
 /// How often to ask whether a node is through.
@@ -93,7 +94,8 @@ pub(super) async fn restore(
         let row = row(node.name, status);
         // To write keys anew, one node reads the files of all.
         let done = options.contains(&"anew") && *field(&row, "error") == Reply::Nil;
-        if shared || !text(field(&row, "error")).contains("there is no backup") {
+        let failure = KnownError::of_text(&text(field(&row, "error")));
+        if shared || failure != Some(KnownError::NoBackup) {
             rows.push(row);
         }
         if done {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustls::{ClientConnection, StreamOwned};
 
+use super::error_code::ErrorCode;
 use super::survey::Entrance;
 use crate::base::num::parse_i64;
 use crate::commands::core::session::DEFAULT_USER;
@@ -125,9 +126,11 @@ impl NodeClient {
 
 /// What a greeting was refused with, and what to type, if it was for want of a password.
 fn admitted(error: Error) -> Error {
-    let why = match error.to_string().split(' ').next() {
-        Some("NOAUTH") => "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH",
-        Some("WRONGPASS") => {
+    let why = match ErrorCode::of_text(error.to_string()) {
+        ErrorCode::NoAuth => {
+            "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH"
+        }
+        ErrorCode::WrongPassword => {
             "it has another password than that of --requirepass, or of REDISCLI_AUTH"
         }
         _ => return error,

@@ -7,6 +7,7 @@
 pub mod background;
 mod backup;
 mod client;
+mod error_code;
 pub mod export;
 mod help;
 pub mod import;

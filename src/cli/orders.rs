@@ -14,6 +14,7 @@ use super::backup;
 use super::client::{NodeClient, field, int, items, text};
 use super::raw_words;
 use super::survey::{Entrance, connect};
+use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
 use crate::server::observe::survey::status::{bytes, duration, table};
 
@@ -166,8 +167,10 @@ impl Order {
     fn complaint(&self, error: &io::Error) -> String {
         let error = error.to_string();
         let error = error.trim_start_matches("ERR ");
-        let is_misspelled =
-            error == "syntax error" || error.starts_with("wrong number of arguments");
+        let is_misspelled = matches!(
+            KnownError::of_text(error),
+            Some(KnownError::Syntax | KnownError::WrongArity)
+        );
         let own = CHANGES
             .iter()
             .chain(QUESTIONS)
@@ -271,7 +274,7 @@ impl Order {
     async fn begin(&self, client: &mut NodeClient, change: &[&str]) -> io::Result<()> {
         let mut words = change;
         while let Err(error) = client.ask(words) {
-            if !error.to_string().contains("is on its way") {
+            if KnownError::of_text(&error.to_string()) != Some(KnownError::ChangeUnderWay) {
                 return Err(error);
             }
             eprintln!("Another change is on its way; this one comes next");

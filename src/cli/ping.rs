@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::client::{hung_up, open};
+use super::error_code::ErrorCode;
 use super::survey::{Entrance, Own, connect};
 use crate::resp::Reply;
 
@@ -53,7 +54,8 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
 
 /// Whether an answer comes from a node that serves: one that wants a password first does.
 pub fn is_serving(answer: &str) -> bool {
-    answer == "+PONG" || answer.starts_with("-NOAUTH") || answer.starts_with("-NOPERM")
+    let code = answer.strip_prefix('-').map(ErrorCode::of_text);
+    answer == "+PONG" || matches!(code, Some(ErrorCode::NoAuth | ErrorCode::NoPermission))
 }
 
 fn ask(mut stream: impl Read + Write) -> io::Result<String> {

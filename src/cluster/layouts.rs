@@ -14,7 +14,19 @@ use super::member::{Member, MemberState, Membership};
 use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::base::invariant::check;
+use crate::commands::core::known_error::KnownError;
 use crate::ring::{Layout, LayoutMember, Replicas, plan};
+
+/// Why a layout cannot be proposed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ProposalError {
+    /// The change to the layout of this version has not ended.
+    #[error("{}", KnownError::ChangeUnderWay.text(.0))]
+    ChangeUnderWay(u64),
+    /// No member would have a weight.
+    #[error("nobody would own anything")]
+    NoOwners,
+}
 
 /// What was decided about layouts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -625,19 +637,13 @@ impl Membership {
     }
 
     /// Proposes the layout in which these wishes came true.
-    ///
-    /// # Errors
-    /// Why not, in one line.
-    pub fn propose(&mut self, wishes: &[Subject]) -> Result<Arc<Layout>, String> {
+    pub fn propose(&mut self, wishes: &[Subject]) -> Result<Arc<Layout>, ProposalError> {
         if let Some(change) = &self.layouts.change {
-            let version = change.next.version();
-            return Err(format!(
-                "layout {version} is on its way: what was staged stays so, commit it when that is over"
-            ));
+            return Err(ProposalError::ChangeUnderWay(change.next.version()));
         }
         let next = self.planned(wishes);
         if next.members().iter().all(|member| member.weight == 0) {
-            return Err("nobody would own anything".into());
+            return Err(ProposalError::NoOwners);
         }
         let settled = self.settled();
         self.layouts.settled = Some(settled);

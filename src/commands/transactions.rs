@@ -50,7 +50,7 @@ pub const ABORTED: &str = "EXECABORT Transaction discarded because of previous e
 /// An EXEC that cannot be run for itself: what it was to run is given up.
 pub fn aborted(why: CommandError) -> CommandError {
     match why {
-        CommandError::Refused(text) => {
+        CommandError::Refused(text) | CommandError::Hindered(_, text) => {
             let why = text.strip_prefix("ERR ").unwrap_or(&text);
             format!("EXECABORT Transaction discarded because of: {why}").into()
         }

@@ -114,12 +114,20 @@ fn failed(error: &mlua::Error) -> Reply {
     ))
 }
 
+/// Why a script is ended.
+#[derive(Clone, Copy)]
+enum Ending {
+    Outgrown,
+    ByHost,
+    ByOverseer(&'static str),
+}
+
 /// What the interpreter's own checks know of the script that runs.
 #[derive(Default)]
 struct Watch {
     overseer: RefCell<Option<Arc<dyn Overseer>>>,
     /// Why it is to end: nothing it does about that helps.
-    ended: Cell<Option<&'static str>>,
+    ended: Cell<Option<Ending>>,
     /// The interpreter's memory, and that of the script's draft.
     growth: RefCell<Option<Growth>>,
 }
@@ -129,7 +137,7 @@ impl Watch {
         let mut growth = self.growth.borrow_mut();
         let is_refused = growth.as_mut().is_some_and(|it| it.measure().is_err());
         if is_refused {
-            self.ended.set(Some(OUTGROWN));
+            self.ended.set(Some(Ending::Outgrown));
         }
         is_refused
     }
@@ -140,7 +148,8 @@ impl Watch {
                 self.overseer
                     .borrow()
                     .as_ref()
-                    .and_then(|overseer| overseer.must_end()),
+                    .and_then(|overseer| overseer.must_end())
+                    .map(Ending::ByOverseer),
             );
         }
         self.has_ended()
@@ -295,15 +304,20 @@ impl Engine {
         self.watch.growth.take();
         match self.watch.ended.get() {
             None => answer,
-            Some(OUTGROWN) => Reply::error(OUTGROWN),
+            Some(Ending::Outgrown) => {
+                host.note_outgrown();
+                Reply::error(OUTGROWN)
+            }
             // By its host, in a call: nothing of ours was interrupted, so the next script may have this interpreter.
-            Some(ENDED) => {
+            Some(Ending::ByHost) => {
                 if look_every(&self.lua, &self.watch, PACE).is_ok() {
                     self.watch.ended.set(None);
                 }
                 answer
             }
-            Some(why) => Reply::error(format!("ERR {why} script: {}", name(run))),
+            Some(Ending::ByOverseer(why)) => {
+                Reply::error(format!("ERR {why} script: {}", name(run)))
+            }
         }
     }
 
@@ -325,7 +339,7 @@ impl Engine {
                     self.call(lua, host, args)?
                 };
                 if answer.is_none() {
-                    watch.ended.set(watch.ended.get().or(Some(ENDED)));
+                    watch.ended.set(watch.ended.get().or(Some(Ending::ByHost)));
                     arm(lua, watch)?;
                 }
                 answer.ok_or_else(|| mlua::Error::runtime(ENDED))

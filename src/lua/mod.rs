@@ -48,6 +48,9 @@ pub trait ScriptHost {
 
     /// Whether the script's user may run a command; none if there is no such command.
     fn may_call(&mut self, args: &Arguments) -> Option<bool>;
+
+    /// Called when the script was ended for its memory, for a host that then discards its writes.
+    fn note_outgrown(&mut self) {}
 }
 
 /// What became of a script's command.

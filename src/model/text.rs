@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use crate::base::budget::{Budget, COUNTED_FROM};
-use crate::causality::text::{Edited, LargeText, TextSource, lay_over};
+use crate::causality::text::{Edited, LargeText, TextError, TextSource, lay_over};
 use crate::causality::{Cell, Text};
 
 /// The sizes from which on values and messages are handled in parts, in bytes or rows. None of them is part of a format, so nodes
@@ -64,7 +64,7 @@ pub trait ReadText {
                 let below = base.map(|(_, base)| self.read_part(base, range.clone()));
                 Ok(edited_part(edited, below.transpose()?, range))
             }
-            _ => text.read(range).map_err(Fault::Store),
+            _ => Ok(text.read(range)?),
         }
     }
 
@@ -164,7 +164,7 @@ pub fn load_open(text: &Text) -> Result<Bytes, Fault> {
     }
     let part = TextSizes::default().part;
     gather(0..text.len(), part, None, |part| {
-        text.read(part).map_err(Fault::Store)
+        text.read(part).map_err(Fault::from)
     })
 }
 
@@ -189,7 +189,7 @@ impl TextSource for OpenEdited {
         self.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let below = self.base.as_ref().map(|base| base.read(range.clone()));
         Ok(edited_part(&self.edited, below.transpose()?, range))
     }

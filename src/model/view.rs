@@ -19,6 +19,7 @@ use crate::base::kind::Kind;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
 use crate::causality::text::Paged;
+use crate::causality::text::TextError;
 use crate::causality::{Cell, Clock, Moment, Text};
 
 /// Why rows could not be read or changed, through no fault of the command.
@@ -54,6 +55,12 @@ pub enum Fault {
     /// A script has kept others from the rows for too long; what their clients are told.
     #[error("{0}")]
     Busy(String),
+}
+
+impl From<TextError> for Fault {
+    fn from(error: TextError) -> Fault {
+        Fault::Store(error.to_string())
+    }
 }
 
 impl From<NoHeadroom> for Fault {

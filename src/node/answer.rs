@@ -5,6 +5,7 @@
 //! [`deltas`](super::deltas).
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,13 +22,12 @@ use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
-use crate::model::Fault;
-use crate::peer::{FeedStep, IdempotencyId, Leased, Request, Response};
+use crate::peer::{FeedStep, IdempotencyId, Leased, PeerRefusal, Request, Response};
 use crate::replica::{Described, rows_said};
 use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
-use crate::replication::{Started, Task};
+use crate::replication::{Finished, Started, Task};
 use crate::storage::Ticket;
 use crate::storage::backup::FramePosition;
 
@@ -52,7 +52,7 @@ impl Node {
         {
             // Waiting for the script would block a thread; a peer that takes no answer for a loss
             // asks others.
-            return now(Response::Refused("a script holds these rows".into()));
+            return now(Response::Refused(PeerRefusal::HeldByScript));
         }
         if !self.coordinator.view.load().nodes.contains_key(&from)
             && self.members.was_removed(from)
@@ -107,9 +107,7 @@ impl Node {
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }
                 if self.is_too_late(until_ms) =>
             {
-                now(Response::Refused(
-                    "it came when nobody waited for it any more".into(),
-                ))
+                now(Response::Refused(PeerRefusal::TooLate))
             }
             Request::Execute {
                 hops,
@@ -138,7 +136,10 @@ impl Node {
             }
             Request::Written { region, dots } => {
                 let terms = self.coordinator.written_under(region, &dots);
-                now(terms.map_or_else(|| Response::Refused("forgotten".into()), Response::Terms))
+                now(terms.map_or_else(
+                    || Response::Refused(PeerRefusal::TermsForgotten),
+                    Response::Terms,
+                ))
             }
             Request::Claim(claims) => self.grant(&claims),
             Request::Writing(partitions) => now(Response::Terms(
@@ -193,7 +194,7 @@ impl Node {
                     coordinator
                         .tally_here(&regions)
                         .await
-                        .map_or_else(Response::Refused, Response::Tally)
+                        .map_or_else(refused, Response::Tally)
                 }
                 .boxed()
             }
@@ -203,7 +204,7 @@ impl Node {
                     coordinator
                         .clear_here(&regions, until_ms)
                         .await
-                        .map_or_else(Response::Refused, |()| Response::Done)
+                        .map_or_else(refused, |()| Response::Done)
                 }
                 .boxed()
             }
@@ -226,7 +227,7 @@ impl Node {
                     if has {
                         Response::Done
                     } else {
-                        Response::Refused("not here".into())
+                        Response::Refused(PeerRefusal::DotMissing)
                     }
                 }
                 .boxed()
@@ -240,17 +241,17 @@ impl Node {
                 reply: self.coordinator.listening_here(&asked),
                 wrote: None,
             }),
-            Request::Scripts(notice) => now(Response::Reply {
-                reply: self.coordinator.heed(&notice),
-                wrote: None,
-            }),
+            Request::Scripts(notice) => {
+                let finished = self.coordinator.heed(&notice);
+                now(finished.into_response(&self.coordinator.view.load(), from))
+            }
             Request::Await(awaited) => {
                 let turn = self
                     .coordinator
                     .waiters
                     .queues()
                     .enter((from, awaited.waiter), awaited);
-                let lost = || Response::Refused("the place is lost".into());
+                let lost = || Response::Refused(PeerRefusal::PlaceLost);
                 async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
             }
             Request::Leave(waiter) => {
@@ -301,16 +302,14 @@ impl Node {
             // The answer to such a request may have been lent before the removal was known here.
             Request::Read(..) | Request::Enough(_) => None,
             Request::Publish(_) | Request::Listening(_) => None,
-            _ => Some(Response::Refused(
-                "you were removed from this cluster".into(),
-            )),
+            _ => Some(Response::Refused(PeerRefusal::Removed)),
         }
     }
 
     /// Takes in a peer's users; answers with all of this node's if they are still others than `theirs`.
     fn exchange_users(self: &Arc<Self>, records: &[UserRecord], theirs: Option<u128>) -> Answer {
         let Some(access) = self.coordinator.access() else {
-            return now(Response::Refused("no users here".into()));
+            return now(Response::Refused(PeerRefusal::NoUsers));
         };
         let ticket = access.learn_users(records);
         let digest = access.all_users().digest();
@@ -371,9 +370,7 @@ impl Node {
         let Some(spec) = found.filter(|spec| {
             spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < self.options.databases)
         }) else {
-            return now(Response::Refused(
-                "this node does not know the command".into(),
-            ));
+            return now(Response::Refused(PeerRefusal::UnknownCommand));
         };
         let args = args.into_iter().collect();
         let task = Task {
@@ -388,10 +385,8 @@ impl Node {
             let (started, ()) = trace.around(|| (coordinator.start(task), ()));
             return async move {
                 let (finished, steps) = coordinator.explained(&trace, started).await;
-                Response::Reply {
-                    reply: fold(finished.reply, steps),
-                    wrote: finished.wrote,
-                }
+                let reply = fold(finished.reply, steps);
+                Finished { reply, ..finished }.into_response(&coordinator.view.load(), from)
             }
             .boxed();
         }
@@ -449,7 +444,7 @@ impl Node {
         async move {
             match committer.wait(ticket).await {
                 Ok(()) => done,
-                Err(error) => Response::Refused(error.to_string()),
+                Err(error) => refused(error),
             }
         }
         .boxed()
@@ -465,7 +460,7 @@ impl Node {
                 // Rows are read from the store later: it must have all that this clock says.
                 match committer.wait(ticket).await {
                     Ok(()) => Response::Snapshot(snapshot),
-                    Err(error) => Response::Refused(error.to_string()),
+                    Err(error) => refused(error),
                 }
             }
             .boxed(),
@@ -505,7 +500,7 @@ impl Node {
                     transfers.to_answer(from, Some(region), Response::Compared(found))
                 }
                 Some(Err(fault)) => refused(fault),
-                None => Response::Refused("stopping".into()),
+                None => Response::Refused(PeerRefusal::Stopping),
             }
         }
         .boxed()
@@ -518,15 +513,15 @@ impl Node {
         place: FramePosition,
     ) -> Answer {
         if !names_backup(name.as_bytes()) {
-            return now(Response::Refused("that is no backup's name".into()));
+            return now(Response::Refused(PeerRefusal::BadBackupName));
         }
         let this = self.clone();
         async move {
             let directory = this.options.backups.join(name);
             match blocking(&*this.env, move || read_frame(&directory, number, place)).await {
                 Some(Ok(read)) => Response::Backup(read),
-                Some(Err(error)) => Response::Refused(error.to_string()),
-                None => Response::Refused("stopping".into()),
+                Some(Err(error)) => refused(error),
+                None => Response::Refused(PeerRefusal::Stopping),
             }
         }
         .boxed()
@@ -553,7 +548,7 @@ impl Node {
             {
                 Some(Ok(held)) => Response::Held(held),
                 Some(Err(fault)) => refused(fault),
-                None => Response::Refused("stopping".into()),
+                None => Response::Refused(PeerRefusal::Stopping),
             }
         }
         .boxed()
@@ -564,7 +559,7 @@ impl Node {
         async move {
             match coordinator.feed(number, step).await {
                 Ok(reply) => Response::Reply { reply, wrote: None },
-                Err(error) => Response::Refused(error.to_string()),
+                Err(error) => refused(error),
             }
         }
         .boxed()
@@ -578,7 +573,7 @@ impl Node {
         async move {
             match coordinator.page_here(region, from, count, of).await {
                 Ok((keys, next)) => Response::Keys { keys, next },
-                Err(why) => Response::Refused(why),
+                Err(why) => refused(why),
             }
         }
         .boxed()
@@ -618,10 +613,10 @@ pub(super) fn now(response: Response) -> Answer {
     ready(response).boxed()
 }
 
-pub(super) fn refused(fault: Fault) -> Response {
-    Response::Refused(fault.to_string())
+pub(super) fn refused(error: impl Display) -> Response {
+    Response::Refused(PeerRefusal::failed(error))
 }
 
 pub(super) fn stranger(region: Region) -> Response {
-    Response::Refused(format!("{region} does not exist here"))
+    Response::Refused(PeerRefusal::NoSuchRegion(region))
 }

@@ -10,6 +10,7 @@
 //! new writes.
 
 mod anew;
+mod backup_error;
 mod frame;
 mod history;
 mod listing;
@@ -25,6 +26,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub use self::backup_error::BackupError;
 pub use self::listing::Listing;
 use self::site::Site;
 use super::handoff::Handoff;
@@ -38,32 +40,6 @@ use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
-
-#[derive(Debug, thiserror::Error)]
-enum BackupError {
-    #[error("{path}: {source}")]
-    Io { path: String, source: io::Error },
-    #[error("{path} is damaged: {source}")]
-    Damaged { path: String, source: io::Error },
-    #[error("{0}; add 'partial' to restore the other files")]
-    NeedsPartial(Box<BackupError>),
-    #[error(
-        "the backup is incomplete: too many nodes have no verified file in it; add 'partial' to restore the rest"
-    )]
-    Incomplete,
-    #[error("every file of the backup is damaged")]
-    AllDamaged,
-    #[error("another cluster has a backup of this name in backup-location: choose another name")]
-    NameTaken,
-    #[error("the node is stopping")]
-    Stopping,
-}
-
-impl From<BackupError> for String {
-    fn from(error: BackupError) -> String {
-        error.to_string()
-    }
-}
 
 /// How this node's backups have gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,19 +187,14 @@ impl Backups {
 
     /// Begins to write all that this node holds into the backup `name`. It leaves `reserve` bytes free on the disk of
     /// the data.
-    ///
-    /// # Errors
-    /// The whole text for the client.
     pub fn begin_backup(
         self: &Arc<Self>,
         name: &str,
         config: BackupConfig,
         reserve: u64,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         if self.core.replica().identity().is_amnesiac() {
-            return Err(
-                "ERR this node may have forgotten what it held and has not caught up: back up another one".into()
-            );
+            return Err(BackupError::Amnesiac);
         }
         let owned = name.to_owned();
         self.begin(name, BackupStage::Writing, move |this| async move {
@@ -247,17 +218,16 @@ impl Backups {
         name: &str,
         stage: BackupStage,
         work: impl FnOnce(Arc<Backups>) -> F + Send + 'static,
-    ) -> Result<(), String>
+    ) -> Result<(), BackupError>
     where
-        F: Future<Output = Result<(), String>> + Send,
+        F: Future<Output = Result<(), BackupError>> + Send,
     {
         let mut status = self.backup.lock();
         if status.is_running() {
-            return Err(format!(
-                "ERR this node is still {} the backup {}",
-                status.stage.name(),
-                status.name
-            ));
+            return Err(BackupError::Busy {
+                stage: status.stage,
+                name: status.name.clone(),
+            });
         }
         *status = BackupStatus {
             stage,
@@ -278,21 +248,20 @@ impl Backups {
                 Ok(()) => status.stage = BackupStage::Restored,
                 Err(error) => {
                     tracing::warn!(backup = status.name, %error, "a backup ended early");
-                    status.error = Some(error);
+                    status.error = Some(error.to_string());
                 }
             }
         }));
         Ok(())
     }
 
-    /// Runs blocking disk work on another thread, and converts its error to text.
-    async fn off<T: Send + 'static, E: ToString + Send + 'static>(
+    /// Runs blocking disk work on another thread.
+    async fn off<T: Send + 'static, E: Into<BackupError> + Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, BackupError> {
         let done = blocking(&*self.core.env, work).await;
-        done.ok_or("the node is stopping")?
-            .map_err(|error| error.to_string())
+        done.ok_or(BackupError::Stopping)?.map_err(Into::into)
     }
 
     pub(super) fn is_restoring(&self) -> bool {

@@ -16,7 +16,7 @@ use super::answer::{Answer, now};
 use crate::base::id::NodeId;
 use crate::base::invariant::check;
 use crate::metrics;
-use crate::peer::{Acknowledgement, ChangeBatch, Exception, Request, Response};
+use crate::peer::{Acknowledgement, ChangeBatch, Exception, PeerRefusal, Request, Response};
 use crate::storage::Ticket;
 
 /// Changes whose rows are prefetched together.
@@ -158,7 +158,7 @@ impl Node {
     pub(super) fn answer_delayed(&self, number: u64) -> Answer {
         match self.delayed.0.lock().get(&number) {
             Some(answer) => answer.clone().boxed(),
-            None => now(Response::Refused("that was too long ago".into())),
+            None => now(Response::Refused(PeerRefusal::AnswerForgotten)),
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::causality::text::LargeText;
 use crate::causality::{Dot, RowChange, Text};
 use crate::metrics;
 use crate::model::{Delta, Fault, KeySet};
-use crate::peer::{Request, Response};
+use crate::peer::{PeerRefusal, Request, Response};
 use crate::replica::Applied;
 use crate::replication::repair::sync::SyncError;
 use crate::storage::Ticket;
@@ -48,7 +48,7 @@ impl Node {
     /// Answers [`Request::Apply`] and [`Request::Keep`].
     pub(super) fn receive(self: &Arc<Self>, from: NodeId, mut request: Request) -> Answer {
         let Some(delta) = request.delta() else {
-            return now(Response::Refused("that is no delta".into()));
+            return now(Response::Refused(PeerRefusal::NoDelta));
         };
         let (region, lines) = (delta.region, &self.coordinator.transfers.lines);
         if !self.replica().knows(region) {
@@ -65,7 +65,7 @@ impl Node {
             }
         }
         if lines.turns() >= MOST_IN_LINE {
-            return now(Response::Refused("too many changes wait here".into()));
+            return now(Response::Refused(PeerRefusal::TooManyChanges));
         }
         let mut turn = lines.enter(region, rows.cloned());
         let this = self.clone();
@@ -75,7 +75,7 @@ impl Node {
             drop(turn);
             match taken {
                 Ok(answer) => answer.await,
-                Err(error) => Response::Refused(error.to_string()),
+                Err(error) => Response::Refused(PeerRefusal::failed(error)),
             }
         }
         .boxed()

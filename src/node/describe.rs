@@ -19,6 +19,17 @@ pub trait Describes: Send + Sync {
     fn describe(&self) -> Reply;
 }
 
+/// Why a member has not described itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NoDescription {
+    /// It is taken for dead, and was not asked.
+    #[error("it is not reached")]
+    Unreached,
+    /// It did not answer in time.
+    #[error("it takes too long")]
+    Slow,
+}
+
 impl Node {
     /// Sets the source of this node's description. Once: it is served by one server for as long as
     /// it is there.
@@ -33,7 +44,7 @@ impl Node {
     }
 
     /// What every member says of itself, by its id, or why it says nothing.
-    pub async fn descriptions(&self) -> BTreeMap<String, Result<Reply, String>> {
+    pub async fn descriptions(&self) -> BTreeMap<String, Result<Reply, NoDescription>> {
         let view = self.coordinator.view.load_full();
         let asked = view
             .nodes
@@ -42,12 +53,12 @@ impl Node {
         join_all(asked).await.into_iter().collect()
     }
 
-    async fn description_of(&self, view: &ClusterView, id: NodeId) -> Result<Reply, String> {
+    async fn description_of(&self, view: &ClusterView, id: NodeId) -> Result<Reply, NoDescription> {
         if id == self.me {
             return Ok(self.description());
         }
         if !view.is_live(id) {
-            return Err("it is not reached".into());
+            return Err(NoDescription::Unreached);
         }
         match timeout(
             self.options.peer_timeout,
@@ -56,7 +67,7 @@ impl Node {
         .await
         {
             Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
-            _ => Err("it takes too long".into()),
+            _ => Err(NoDescription::Slow),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::base::id::{NodeId, Region};
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::Delta;
-use crate::peer::{Request, Response};
+use crate::peer::{PeerRefusal, Request, Response};
 use crate::replication::repair::throttle::Work;
 
 /// How often to look for something to hand off.
@@ -410,7 +410,7 @@ impl Handoff {
     /// Pulls a region that `from` is about to forget.
     pub(super) async fn pull(self: Arc<Self>, from: NodeId, region: Region) -> Response {
         if !self.core.replica().knows(region) || !self.core.coordinator.view.load().holds(region) {
-            return Response::Refused(format!("this node does not own {region}"));
+            return Response::Refused(PeerRefusal::NotOwner(region));
         }
         match self
             .core
@@ -420,7 +420,7 @@ impl Handoff {
             .await
         {
             Ok(_) => Response::Done,
-            Err(error) => Response::Refused(error.to_string()),
+            Err(error) => Response::Refused(PeerRefusal::failed(error)),
         }
     }
 }

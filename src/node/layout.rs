@@ -14,7 +14,7 @@ use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::view::OwnershipEpoch;
-use crate::cluster::{Member, MemberState, Membership, Placement, Subject};
+use crate::cluster::{Member, MemberState, Membership, Placement, ProposalError, Subject};
 use crate::metrics;
 use crate::replication::repair::sync::{Brought, Pulled};
 use crate::replication::repair::throttle::Work;
@@ -30,6 +30,46 @@ const LOOK: Duration = Duration::from_millis(1);
 const AT_ONCE: usize = 16;
 /// Others that are told at once what is new.
 const TOLD_AT_ONCE: usize = 8;
+
+/// Why an operator's change of the layout is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LayoutError {
+    /// This node may not know of a change that the others have begun.
+    #[error("this node has not caught up with the others yet")]
+    NotCaughtUp,
+    /// This node has just started, and all peers still look dead.
+    #[error("this node has not looked yet who is live")]
+    LivenessUnknown,
+    /// The staged changes would take the weight of every member.
+    #[error("nobody would be left to own anything")]
+    NoOwnersLeft,
+    /// A commit has nothing to do.
+    #[error("nothing is staged")]
+    NothingStaged,
+    /// The node to be changed is unknown, or was removed.
+    #[error("no such member")]
+    NotPresent,
+    /// The node to be removed is unknown, or was removed.
+    #[error("there is no member {0}")]
+    NoMember(NodeId),
+    /// The node to be removed still runs.
+    #[error("node {name} ({id}) is live: have it leave, or stop it first")]
+    Live {
+        /// The node's name.
+        name: String,
+        /// The node's id.
+        id: NodeId,
+    },
+    /// The node to be replaced has no place in the layout.
+    #[error("the node to be replaced owns nothing: name the dead node first, then the new one")]
+    NothingToReplace,
+    /// The replacement is unknown, leaving or removed.
+    #[error("the node that is to take its place is no member")]
+    NoReplacement,
+    /// The staged changes cannot begin.
+    #[error(transparent)]
+    Proposal(#[from] ProposalError),
+}
 
 /// What an operator wants of the next layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -400,8 +440,8 @@ impl LayoutChanges {
     /// Stages what an operator wants, and, if told to, has it happen.
     ///
     /// # Errors
-    /// Why not, in one line; nothing has changed then, unless the line says that it is staged.
-    pub fn wish(self: &Arc<Self>, wish: &Wish, commit: bool) -> Result<(), String> {
+    /// Nothing has changed then, except that the wish stays staged after a [`LayoutError::Proposal`].
+    pub fn wish(self: &Arc<Self>, wish: &Wish, commit: bool) -> Result<(), LayoutError> {
         match wish {
             // Those that are left may wait for the member that is to go, and not be ready before
             // that is done.
@@ -421,7 +461,7 @@ impl LayoutChanges {
             if has_owners(&next.staged()) || is_sure && has_owners(&subjects) {
                 Ok(subjects)
             } else {
-                Err("nobody would be left to own anything".into())
+                Err(LayoutError::NoOwnersLeft)
             }
         })?;
         if commit && !subjects.is_empty() {
@@ -433,10 +473,7 @@ impl LayoutChanges {
     }
 
     /// The membership that `wish` would produce, and the parts of the next layout that it concerns.
-    ///
-    /// # Errors
-    /// Why it cannot, in one line.
-    pub fn suppose(&self, wish: &Wish) -> Result<(Membership, Vec<Subject>), String> {
+    pub fn suppose(&self, wish: &Wish) -> Result<(Membership, Vec<Subject>), LayoutError> {
         let mut next = self.members.membership();
         next.settle_on(next.settled());
         let subjects = self.note_wish(&mut next, wish)?;
@@ -444,18 +481,17 @@ impl LayoutChanges {
     }
 
     /// Has what was staged happen: all of it, or what these are about.
-    ///
-    /// # Errors
-    /// Why not, in one line.
-    pub fn commit(self: &Arc<Self>, subjects: &[Subject]) -> Result<(), String> {
+    pub fn commit(self: &Arc<Self>, subjects: &[Subject]) -> Result<(), LayoutError> {
         self.check_informed()?;
         self.decide(|next| {
             let mut wanted = next.staged();
             wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
             if !wanted.is_empty() {
-                next.propose(&wanted).map(|next| log_proposal(&next))
+                let proposed = next.propose(&wanted)?;
+                log_proposal(&proposed);
+                Ok(())
             } else if subjects.is_empty() {
-                Err("nothing is staged".into())
+                Err(LayoutError::NothingStaged)
             } else {
                 Ok(())
             }
@@ -463,10 +499,7 @@ impl LayoutChanges {
     }
 
     /// Takes back what was staged.
-    ///
-    /// # Errors
-    /// Why not, in one line.
-    pub fn revert(self: &Arc<Self>) -> Result<(), String> {
+    pub fn revert(self: &Arc<Self>) -> Result<(), LayoutError> {
         self.decide(|next| {
             next.revert();
             Ok(())
@@ -475,30 +508,30 @@ impl LayoutChanges {
 
     /// Refuses on a node that has just started, which may not know of a change that the others have
     /// begun.
-    fn check_informed(&self) -> Result<(), String> {
+    fn check_informed(&self) -> Result<(), LayoutError> {
         if self.core.is_ready() {
             Ok(())
         } else {
-            Err("this node has not caught up with the others yet".into())
+            Err(LayoutError::NotCaughtUp)
         }
     }
 
     /// Refuses on a node that has just started, to which all peers still look dead.
-    fn check_looked_around(&self) -> Result<(), String> {
+    fn check_looked_around(&self) -> Result<(), LayoutError> {
         let has_looked =
             self.core.is_ready() || self.liveness.now() >= self.core.options.failure_timeout;
         if has_looked {
             Ok(())
         } else {
-            Err("this node has not looked yet who is live".into())
+            Err(LayoutError::LivenessUnknown)
         }
     }
 
     /// Changes what is known of the members, all of it or nothing, and tells the others.
     fn decide<T>(
         self: &Arc<Self>,
-        decide: impl FnOnce(&mut Membership) -> Result<T, String>,
-    ) -> Result<T, String> {
+        decide: impl FnOnce(&mut Membership) -> Result<T, LayoutError>,
+    ) -> Result<T, LayoutError> {
         let decided = {
             let mut membership = self.members.lock();
             let mut next = membership.clone();
@@ -515,7 +548,7 @@ impl LayoutChanges {
     }
 
     /// Notes a wish; answers what it is about.
-    fn note_wish(&self, next: &mut Membership, wish: &Wish) -> Result<Vec<Subject>, String> {
+    fn note_wish(&self, next: &mut Membership, wish: &Wish) -> Result<Vec<Subject>, LayoutError> {
         match wish {
             Wish::Join { node, weight, zone } => {
                 let own = own_place(next, *node)?;
@@ -547,21 +580,19 @@ impl LayoutChanges {
                 next.members
                     .get(node)
                     .filter(|member| member.is_present())
-                    .ok_or("no such member")?;
+                    .ok_or(LayoutError::NotPresent)?;
                 next.wish_away(*node);
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Remove(node) => self.note_removal(next, *node),
             Wish::Replace { gone, by } => {
-                let place = next
-                    .place_of(*gone)
-                    .ok_or("the node to be replaced owns nothing: name the dead node first, then the new one")?;
+                let place = next.place_of(*gone).ok_or(LayoutError::NothingToReplace)?;
                 if next
                     .members
                     .get(by)
                     .is_none_or(|member| next.state_of(member) != MemberState::Up)
                 {
-                    return Err("the node that is to take its place is no member".into());
+                    return Err(LayoutError::NoReplacement);
                 }
                 let mut subjects = self.note_removal(next, *gone)?;
                 next.wish(*by, Some(place));
@@ -579,21 +610,19 @@ impl LayoutChanges {
         }
     }
 
-    fn note_removal(&self, next: &mut Membership, id: NodeId) -> Result<Vec<Subject>, String> {
+    fn note_removal(&self, next: &mut Membership, id: NodeId) -> Result<Vec<Subject>, LayoutError> {
         let name = next
             .members
             .get(&id)
             .map(|member| member.name.clone())
             .unwrap_or_default();
         if id == self.core.me || self.core.coordinator.view.load().is_live(id) {
-            return Err(format!(
-                "node {name} ({id}) is live: have it leave, or stop it first"
-            ));
+            return Err(LayoutError::Live { name, id });
         }
         if next.remove(id) {
             Ok(vec![Subject::Member(id)])
         } else {
-            Err(format!("there is no member {id}"))
+            Err(LayoutError::NoMember(id))
         }
     }
 
@@ -640,12 +669,12 @@ fn log_proposal(next: &Layout) {
 }
 
 /// The place that a member names itself.
-fn own_place(members: &Membership, node: NodeId) -> Result<Placement, String> {
+fn own_place(members: &Membership, node: NodeId) -> Result<Placement, LayoutError> {
     let member = members
         .members
         .get(&node)
         .filter(|member| member.is_present())
-        .ok_or("no such member")?;
+        .ok_or(LayoutError::NotPresent)?;
     Ok(Placement {
         weight: member.weight,
         zone: member.zone.clone(),

@@ -15,7 +15,8 @@ use crate::causality::text::Loan;
 use crate::commands::CommandError;
 use crate::env::blocking;
 use crate::model::KeySet;
-use crate::peer::{Request, Response};
+use crate::peer::{PeerRefusal, Request, Response};
+use crate::replication::Finished;
 use crate::replication::transfer::{TransferError, Turn};
 
 /// A delta with this many rows takes a millisecond or more.
@@ -30,7 +31,7 @@ impl Node {
             return self.answer_now(from, request);
         };
         if lines.turns() >= MOST_IN_LINE {
-            return now(Response::Refused("too many requests wait here".into()));
+            return now(Response::Refused(PeerRefusal::TooManyRequests));
         }
         let turn = lines.enter_region(region, &request.keys().unwrap_or_default());
         let this = self.clone();
@@ -68,10 +69,10 @@ impl Node {
                 Ok(fetched) => fetched,
                 // Nothing was done, and another node would only pass it on to this one.
                 Err(TransferError::Fault(fault)) if !is_delta => {
-                    let reply = CommandError::from(fault).into_reply();
-                    return Response::Reply { reply, wrote: None };
+                    let finished = Finished::from(CommandError::from(fault));
+                    return finished.into_response(&this.coordinator.view.load(), from);
                 }
-                Err(error) => return Response::Refused(error.to_string()),
+                Err(error) => return Response::Refused(PeerRefusal::failed(error)),
             };
             let under_way = this.coordinator.progress.begin(region);
             let read = blocking(&*this.env, || Request::read(encoded)).await;
@@ -94,7 +95,7 @@ impl Node {
                     drop(under_way);
                     answer.await
                 }
-                _ => Response::Refused("what was lent makes no sense".into()),
+                _ => Response::Refused(PeerRefusal::BadLoan),
             }
         };
         if !is_delta || !HEADROOM.is_limited() {

@@ -20,7 +20,7 @@ use crate::base::id::{NodeId, Partition};
 use crate::cluster::view::{OwnershipEpoch, Standing};
 use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
 use crate::metrics;
-use crate::peer::{Request, Response};
+use crate::peer::{Objection, Request, Response};
 use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] under which the membership is stored.
@@ -259,10 +259,7 @@ impl Members {
 
     /// Admits a newcomer, a member that returned with a later incarnation, or, if it is `joining`, one without a
     /// directory that comes in the place of a member that is away.
-    ///
-    /// # Errors
-    /// Why it was refused, in one line.
-    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, String> {
+    pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, Objection> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
             if let Some(why) = self.displaced(&member, &newcomer).await {
@@ -281,7 +278,10 @@ impl Members {
                 // Others have told of it meanwhile.
                 return Ok(Reception::Known(life));
             }
-            let taken = format!("the name {} is taken by node {id}", newcomer.name);
+            let taken = Objection::NameTaken {
+                name: newcomer.name.clone(),
+                by: id,
+            };
             // One that has just started does not know which members are live.
             let knows = self.liveness.now() >= self.core.options.failure_timeout;
             let free = id != self.core.me

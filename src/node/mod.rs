@@ -28,13 +28,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::{BackupStage, BackupStatus, Backups, LastBackup, Listing};
+pub use self::backup::{BackupError, BackupStage, BackupStatus, Backups, LastBackup, Listing};
 pub use self::catch_up::CatchUp;
 pub use self::current::CurrentNode;
-pub use self::describe::Describes;
+pub use self::describe::{Describes, NoDescription};
 pub use self::gossip::Gossip;
 pub use self::handoff::Handoff;
-pub use self::layout::{LayoutChanges, Transfer, Wish};
+pub use self::layout::{LayoutChanges, LayoutError, Transfer, Wish};
 pub use self::loops::Chores;
 pub use self::membership::{MEMBERSHIP_KEY, Members, Reception};
 pub use self::shared::NodeCore;

@@ -24,14 +24,16 @@ use super::parts::{
     read_term,
 };
 use super::question::{RowQuestion, put_question, put_row_answer, read_row_answer};
+use super::refusal::PeerRefusal;
 use super::scripts::{put_failover_log, put_notice, read_failover_log, read_notice};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
-use crate::base::id::{Db, NodeId, Partition};
+use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, Outlook};
 use crate::commands::acl::UserRecord;
+use crate::commands::core::outcome::CommandOutcome;
 use crate::model::KeySet;
 use crate::model::delta::{put_region, read_region};
 use crate::replica::Tally;

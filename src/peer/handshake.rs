@@ -17,6 +17,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::objection::Objection;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 use crate::cluster::{Member, Membership, is_supported};
@@ -27,9 +28,6 @@ use crate::commands::acl::UserRecord;
 pub const VERSION: u16 = 2;
 
 const MAGIC: u32 = 0x5244_594e; // "RDYN"
-
-/// How a refusal ends by which a node says that it belongs to another cluster.
-pub const ELSEWHERE: &str = ": another cluster";
 
 /// Bytes of a nonce.
 pub const NONCE_BYTES: usize = 16;
@@ -64,7 +62,7 @@ pub enum HandshakeStep {
     /// The dialler is no member any more, and why.
     Dismissed(String),
     /// It is not, and why.
-    Refused(String),
+    Refused(Objection),
 }
 
 /// How a dialler introduces itself.
@@ -160,7 +158,7 @@ impl HandshakeStep {
             }
             HandshakeStep::Refused(why) => {
                 out.put_u8(5);
-                put_bytes(out, why.as_bytes());
+                put_bytes(out, why.to_string().as_bytes());
             }
         }
     }
@@ -200,7 +198,7 @@ impl HandshakeStep {
                     membership: Membership::read(reader)?,
                 }
             }
-            5 => HandshakeStep::Refused(reader.text()?),
+            5 => HandshakeStep::Refused(Objection::of_text(reader.text()?)),
             6 => HandshakeStep::Dismissed(reader.text()?),
             7 => HandshakeStep::User(UserRecord::read(reader)?),
             _ => return Err(DecodeError::Unknown("handshake step")),
@@ -215,24 +213,23 @@ impl HandshakeStep {
 
 impl Hello {
     /// Why an acceptor of this version, name and cluster turns the dialler away, if it does.
-    pub fn objection(&self, cluster_name: &str, cluster: ClusterId) -> Option<String> {
+    pub fn objection(&self, cluster_name: &str, cluster: ClusterId) -> Option<Objection> {
         if self.version.abs_diff(VERSION) > 1 {
-            return Some(format!(
-                "protocol version {} is neither {VERSION} nor next to it",
-                self.version
-            ));
+            return Some(Objection::Version(self.version));
         }
         if self.cluster_name != cluster_name {
-            return Some(format!(
-                "this is cluster '{cluster_name}', not '{}'",
-                self.cluster_name
-            ));
+            return Some(Objection::ClusterName {
+                ours: cluster_name.to_owned(),
+                theirs: self.cluster_name.clone(),
+            });
         }
         match self.cluster {
-            Some(theirs) if theirs != cluster => {
-                Some(format!("cluster id {theirs} is not {cluster}{ELSEWHERE}"))
+            Some(theirs) if theirs != cluster => Some(Objection::OtherCluster(format!(
+                "{theirs} is not {cluster}"
+            ))),
+            _ if !is_supported(self.member.features) => {
+                Some(Objection::TooOld(self.member.name.clone()))
             }
-            _ if !is_supported(self.member.features) => Some(too_old(&self.member)),
             _ => None,
         }
     }
@@ -253,7 +250,7 @@ pub fn objection_to_welcome(
     membership: &Membership,
     me: NodeId,
     expected: Option<NodeId>,
-) -> Option<String> {
+) -> Option<Objection> {
     let senders: Vec<&Member> = match expected.and_then(|id| membership.members.get(&id)) {
         Some(member) => vec![member],
         None => membership.present().filter(|it| it.id != me).collect(),
@@ -262,16 +259,7 @@ pub fn objection_to_welcome(
     senders
         .first()
         .filter(|_| are_too_old)
-        .map(|it| too_old(it))
-}
-
-/// Both sides log this, so it names the versions.
-fn too_old(member: &Member) -> String {
-    format!(
-        "node {} runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, or stop all nodes \
-         and start them on the new version",
-        member.name
-    )
+        .map(|it| Objection::TooOld(it.name.clone()))
 }
 
 fn array<const N: usize>(reader: &mut Reader) -> Decoded<[u8; N]> {
@@ -340,7 +328,7 @@ mod tests {
                 proof: [2; 32],
             },
             HandshakeStep::Proof([5; 32]),
-            HandshakeStep::Refused("no".into()),
+            HandshakeStep::Refused(Objection::Stated("no".into())),
             HandshakeStep::Dismissed("gone".into()),
             HandshakeStep::Welcome {
                 membership: membership(),

@@ -10,6 +10,7 @@ use super::batch::{Acknowledgement, ChangeBatch};
 use super::export::FeedStep;
 use super::idempotency::IdempotencyId;
 use super::question::RowQuestion;
+use super::refusal::PeerRefusal;
 use super::scripts::FailoverUpdate;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
@@ -18,6 +19,7 @@ use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
 use crate::cluster::{Digest, Health, Membership, Outlook};
 use crate::commands::acl::UserRecord;
+use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
@@ -261,7 +263,16 @@ pub enum Response {
     },
     /// The members that I know now.
     Members(Membership),
-    /// The reply for the client, and the last dot that the command gave.
+    /// The result of a command, for a peer that reads [outcomes](crate::cluster::OUTCOMES).
+    Finished {
+        /// As the client is to see it.
+        reply: Reply,
+        /// For WAIT.
+        wrote: Option<(Region, Dot)>,
+        /// Whether the command was done.
+        outcome: CommandOutcome,
+    },
+    /// The result of a command for any other peer, or an answer that has the form of a reply.
     Reply {
         /// As the client is to see it.
         reply: Reply,
@@ -303,7 +314,7 @@ pub enum Response {
     /// How many milliseconds ago the node answered; none if it never did.
     Heard(Option<u64>),
     /// Not done, and why.
-    Refused(String),
+    Refused(PeerRefusal),
     /// The answer about a row.
     Row(RowAnswer),
     /// An answer for each question. None where that would be large or late: ask it alone.

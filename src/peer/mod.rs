@@ -16,8 +16,10 @@ mod idempotency;
 mod key_ranges;
 pub mod message;
 mod news;
+mod objection;
 mod parts;
 mod question;
+mod refusal;
 mod scripts;
 mod weight;
 
@@ -26,5 +28,7 @@ pub use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
 pub use export::{FeedPlan, FeedStep};
 pub use idempotency::IdempotencyId;
 pub use message::{Leased, Request, Response};
+pub use objection::Objection;
 pub use question::RowQuestion;
+pub use refusal::PeerRefusal;
 pub use scripts::{FailoverLog, FailoverUpdate};

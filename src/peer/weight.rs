@@ -96,7 +96,7 @@ impl Response {
     /// About how many bytes an answer takes whose asker would fetch it if it were lent; 0 for others.
     pub fn weight(&self) -> usize {
         match self {
-            Response::Reply { reply, .. } => reply.weight(),
+            Response::Reply { reply, .. } | Response::Finished { reply, .. } => reply.weight(),
             Response::Part { items, .. } => items.len(),
             Response::Row(answer) => answer
                 .change

@@ -78,7 +78,7 @@ impl Coordinator {
             let prepare = move || large.into_iter().map(|arg| pages.prepare(arg)).collect();
             let prepared: Vec<Prepared> = match blocking(&*this.env, prepare).await {
                 Some(Ok(prepared)) => prepared,
-                Some(Err(fault)) => return CommandError::Fault(fault).into_reply().into(),
+                Some(Err(fault)) => return CommandError::Fault(fault).into(),
                 None => return Finished::not_done("this node is stopping"),
             };
             drop(under_way);

@@ -20,7 +20,7 @@ use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
 use crate::base::limits::PART_TAKEN_WITHIN;
 use crate::env::{Env, blocking};
-use crate::peer::{Request, Response};
+use crate::peer::{PeerRefusal, Request, Response};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
 /// Bytes of elements that one answer holds.
@@ -46,16 +46,17 @@ impl LongReplies {
     }
 
     /// What another node is answered: the reply, or the numbers of those that it is to ask for in parts.
-    pub fn answer(&self, asker: NodeId, Finished { reply, wrote }: Finished) -> Response {
+    pub fn answer(&self, asker: NodeId, finished: Finished) -> Response {
+        let view = self.core.view.load();
         // A node that was removed may forward commands, but is refused when it asks for parts.
-        let has_long = reply.has_long() && self.core.view.load().nodes.contains_key(&asker);
-        match reply {
+        let has_long = finished.reply.has_long() && view.is_member(asker);
+        match finished.reply {
             Reply::Long(long)
                 if long.shape() == ReplyShape::Bulk && !self.transfers.lends_to(asker) =>
             {
                 self.core.env.step_aside();
                 let reply = long.whole();
-                Response::Reply { reply, wrote }
+                Finished { reply, ..finished }.into_response(&view, asker)
             }
             Reply::Long(long) => Response::Long {
                 shape: long.shape(),
@@ -74,9 +75,10 @@ impl LongReplies {
                 });
                 Response::Named(kept.collect())
             }
-            reply => self
-                .transfers
-                .to_answer(asker, None, Response::Reply { reply, wrote }),
+            _ => {
+                let response = finished.into_response(&view, asker);
+                self.transfers.to_answer(asker, None, response)
+            }
         }
     }
 
@@ -95,10 +97,10 @@ impl LongReplies {
             long.clone()
         });
         let Some(long) = asked else {
-            return Response::Refused("this reply is not kept".into());
+            return Response::Refused(PeerRefusal::ReplyNotKept);
         };
         let Some(left) = count(&*self.core.env, &long).await else {
-            return Response::Refused("stopping".into());
+            return Response::Refused(PeerRefusal::Stopping);
         };
         match read_on(
             &*self.core.env,
@@ -114,7 +116,7 @@ impl LongReplies {
                 self.transfers
                     .to_answer(asker, None, Response::Part { left, items })
             }
-            Err(Broken(why)) => Response::Refused(why),
+            Err(Broken(why)) => Response::Refused(PeerRefusal::Failed(why)),
         }
     }
 
@@ -214,7 +216,7 @@ impl Source {
                 let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))
             }
-            Ok(Response::Refused(why)) => Err(Broken(why)),
+            Ok(Response::Refused(why)) => Err(Broken(why.to_string())),
             Ok(_) => Err(Broken("the node that has it answers something else".into())),
             Err(error) => Err(Broken(error.to_string())),
         }

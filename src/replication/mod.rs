@@ -19,6 +19,7 @@ pub mod blocking;
 mod change_stream;
 mod clears;
 pub mod export;
+mod finished;
 mod large;
 pub mod lease;
 pub mod load;
@@ -63,12 +64,10 @@ use self::repair::sync::Syncs;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
 use self::write::idempotency::IdempotentWrites;
-use crate::base::headroom::NoHeadroom;
-use crate::base::id::{Db, NodeId, Region};
+use crate::base::id::{Db, NodeId};
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
 };
-use crate::causality::Dot;
 use crate::cluster::{ClusterView, Uptimes};
 use crate::commands::core::session::Quorum;
 use crate::commands::{Answer, Call, Spec};
@@ -77,10 +76,10 @@ use crate::model::Draft;
 use crate::peer::IdempotencyId;
 use crate::replica::Replica;
 use crate::resp::Arguments;
-use crate::resp::Reply;
 use crate::storage::Ticket;
 
 use self::change_stream::ChangeStreams;
+pub use self::finished::Finished;
 pub use self::large::MANY_ARGUMENTS;
 use self::load::Load;
 pub use self::quorum::{Need, Quorums};
@@ -131,15 +130,6 @@ impl Task {
 
 /// A command that may change rows.
 type WriteCommand = fn(&Call, &mut Draft) -> Answer;
-
-/// The result of a command.
-#[derive(Debug, Clone)]
-pub struct Finished {
-    /// For the client.
-    pub reply: Reply,
-    /// Where it wrote, and the last dot it gave: for WAIT.
-    pub wrote: Option<(Region, Dot)>,
-}
 
 /// How far a command came at once.
 pub enum Started {
@@ -299,55 +289,6 @@ impl Coordinator {
             wait.await
                 .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
         })
-    }
-}
-
-impl Finished {
-    /// A reply to something that wrote nothing.
-    pub fn reply(reply: Reply) -> Finished {
-        Finished { reply, wrote: None }
-    }
-
-    /// An error that says that nothing was done, and why: trying again is safe.
-    pub fn not_done(why: impl std::fmt::Display) -> Finished {
-        Finished::reply(Reply::error(format!("{NOT_DONE} not done: {why}")))
-    }
-
-    /// Whether it is such an error.
-    pub fn was_not_done(&self) -> bool {
-        matches!(&self.reply, Reply::Error(text) if text.starts_with(NOT_DONE.as_bytes()))
-    }
-
-    /// An error that says that the outcome is not known: it may have been done, or may yet be.
-    pub fn unknown(why: impl std::fmt::Display) -> Finished {
-        Finished::reply(Reply::error(format!(
-            "{UNKNOWN} it may or may not have been done: {why}"
-        )))
-    }
-}
-
-impl From<NoHeadroom> for Finished {
-    fn from(refused: NoHeadroom) -> Finished {
-        Finished::reply(refused.into())
-    }
-}
-
-/// How an error begins that says that nothing was done.
-const NOT_DONE: &str = "NOREPLICAS";
-/// How an error begins that does not say whether anything was done.
-const UNKNOWN: &str = "UNKNOWN";
-
-/// Whether a write that was answered so was done, or may have been.
-fn may_have_been_done(reply: &Reply) -> bool {
-    match reply {
-        Reply::Error(text) => text.starts_with(UNKNOWN.as_bytes()),
-        _ => true,
-    }
-}
-
-impl From<Reply> for Finished {
-    fn from(reply: Reply) -> Self {
-        Finished::reply(reply)
     }
 }
 

@@ -69,6 +69,14 @@ pub fn to_meet_all(owners: usize, write: usize) -> usize {
     owners + 1 - write.min(owners).max(1)
 }
 
+/// In how many zones a write is, and in how many it has to be.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("{have} of {due} zones")]
+pub struct ZoneCount {
+    have: usize,
+    due: usize,
+}
+
 impl Need {
     /// If a write is in too few zones on either side of a layout change: how many zones it is in,
     /// and how many it needs. `have` are the replica slots that stored it.
@@ -77,7 +85,7 @@ impl Need {
         view: &ClusterView,
         region: Region,
         have: &[ReplicaSlot],
-    ) -> Option<String> {
+    ) -> Option<ZoneCount> {
         if self.zones <= 1 {
             return None;
         }
@@ -93,7 +101,7 @@ impl Need {
                 let have = view.zones_of(counting).len();
                 let all = view.zones_of(owners.iter().copied()).len();
                 let due = all.min(self.zones.into());
-                (have < due).then(|| format!("{have} of {due} zones"))
+                (have < due).then_some(ZoneCount { have, due })
             })
     }
 }

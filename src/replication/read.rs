@@ -285,7 +285,7 @@ impl Coordinator {
                 }
             })?;
         trace::note(Step::Evaluated);
-        Some(answer.unwrap_or_else(|error| error.into_reply()).into())
+        Some(answer.into())
     }
 
     /// Whether the peers' answers cover the rows of a command's keys, as `cell` reads them under the region's lock. A

@@ -14,6 +14,7 @@ use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
 use crate::commands::Call;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Flags, Handler};
 use crate::env::CallError;
@@ -29,18 +30,8 @@ pub const MAX_HOPS: u8 = 2;
 /// that it is one.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The error of a forwarded command whose time has passed.
-pub(super) const TOO_LATE: &str = "UNAVAILABLE not done: it waited for too long";
-
-/// A coordinator that was sent a write, and did not answer.
-struct Silent;
-
-impl Silent {
-    /// What the client hears of it, and so does a node whose write was forwarded a second time.
-    fn outcome() -> Finished {
-        Finished::unknown("the coordinator did not answer")
-    }
-}
+/// The outcome of a write whose coordinator did not answer this node, or the node that passed the write on.
+const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
 
 impl Coordinator {
     /// Starts a command of which the arity has been checked and which reads or writes keys.
@@ -198,8 +189,7 @@ impl Coordinator {
         if task.quorum.insists && task.spec.flags.has(Flags::WRITE) {
             return self.send_idempotent_write(region, task).await;
         }
-        let sent = self.send(region, task).await;
-        sent.unwrap_or_else(|Silent| Silent::outcome())
+        self.send(region, task).await
     }
 
     /// Sends a write to its coordinator, and to the next one if that falls silent.
@@ -214,22 +204,23 @@ impl Coordinator {
                 idempotency_id: Some(idempotency_id),
                 ..task.clone()
             };
-            match self.clone().send(region, sent).await {
-                Ok(finished) if !idempotency_id.again || !finished.was_not_done() => {
-                    return finished;
-                }
-                _ if Instant::now() >= latest => {
-                    return Finished::unknown("no coordinator answered");
-                }
-                _ => idempotency_id.again = true,
+            let finished = self.clone().send(region, sent).await;
+            // After a silence, a refusal does not say that the earlier attempt was not done.
+            let is_open =
+                finished.outcome == SILENT || idempotency_id.again && finished.lacked_replicas();
+            if !is_open {
+                return finished;
             }
+            if Instant::now() >= latest {
+                return Finished::unknown("no coordinator answered");
+            }
+            idempotency_id.again = true;
             sleep(PAUSE).await;
         }
     }
 
-    /// Tries the coordinator, then the rest of the preference list. Fails if a node was sent a
-    /// write and did not answer, be it by this node or by one that passed the write on.
-    async fn send(self: Arc<Self>, region: Region, task: Task) -> Result<Finished, Silent> {
+    /// Tries the coordinator, then the rest of the preference list.
+    async fn send(self: Arc<Self>, region: Region, task: Task) -> Finished {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
         if hops > 1 {
@@ -244,13 +235,14 @@ impl Coordinator {
         let time_limit = self.timeout + self.timeout_for(&task.args);
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
+        let misanswered = || Finished::unknown("the coordinator answered something else");
         while let Some(node) = self.next_to_try(region, &task, &tried) {
             if node == self.view.load().me {
-                return Ok(Box::pin(self.run(Task {
+                return Box::pin(self.run(Task {
                     hops: MAX_HOPS,
                     ..task
                 }))
-                .await);
+                .await;
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));
@@ -267,52 +259,47 @@ impl Coordinator {
                 .ask_coordinator(node, region, request, time_limit)
                 .await
             {
-                // It was not begun in time because large work was ahead of it.
-                Ok(Response::Reply {
-                    reply: Reply::Error(why),
-                    ..
-                }) if why == TOO_LATE
-                    && task.until_ms.is_none()
-                    && self.progress.last(Some(region)) >= Some(sent) =>
-                {
+                Ok(response @ (Response::Finished { .. } | Response::Reply { .. })) => {
+                    let unfold = |reply| {
+                        if quorum.trace {
+                            self.unfold(reply)
+                        } else {
+                            reply
+                        }
+                    };
+                    let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
+                    trace::note(Step::Heard(node));
+                    // It was not begun in time because large work was ahead of it.
+                    let was_held_up = finished.outcome
+                        == CommandOutcome::NotDone(Obstacle::TooLate)
+                        && task.until_ms.is_none()
+                        && self.progress.last(Some(region)) >= Some(sent);
+                    if !was_held_up {
+                        return finished;
+                    }
                     tried.pop();
                 }
-                Ok(Response::Reply { reply, wrote }) => {
-                    let reply = if quorum.trace {
-                        self.unfold(reply)
-                    } else {
-                        reply
-                    };
-                    trace::note(Step::Heard(node));
-                    if reply.is_error() && reply == Silent::outcome().reply {
-                        return Err(Silent);
-                    }
-                    return Ok(Finished { reply, wrote });
-                }
                 Ok(Response::Long { shape, number }) => {
-                    return Ok(self.long_replies.long_at(node, shape, number).await);
+                    return self.long_replies.long_at(node, shape, number).await;
                 }
                 Ok(Response::Named(replies)) => {
-                    return Ok(self.long_replies.named_at(node, replies).await);
+                    return self.long_replies.named_at(node, replies).await;
                 }
                 // The node refused without any effect, so the next one may be tried.
                 Ok(Response::Refused(why)) => refused = Some(why),
                 Err(CallError::NotSent) => {}
-                Ok(_) if writes => {
-                    return Ok(Finished::unknown("the coordinator answered something else"));
-                }
+                Ok(_) if writes => return misanswered(),
                 Err(CallError::NoAnswer) if writes => {
                     metrics::UNKNOWN_OUTCOMES.increment();
-                    return Err(Silent);
+                    return Finished::failed(SILENT, "");
                 }
                 _ => {}
             }
         }
-        Ok(Finished::not_done(
-            refused
-                .as_deref()
-                .unwrap_or("no replica of this key is reachable"),
-        ))
+        refused.map_or_else(
+            || Finished::not_done("no replica of this key is reachable"),
+            Finished::not_done,
+        )
     }
 
     /// Sends a command, and waits for `time_limit` from then and from each part that is fetched of it, and beyond that

@@ -17,9 +17,10 @@ use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
 use crate::node::{CurrentNode, Node, Reception};
+use crate::peer::Objection;
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::handshake::{
-    ELSEWHERE, HandshakeStep, Hello, NONCE_BYTES, Prover, VERSION, objection_to_welcome,
+    HandshakeStep, Hello, NONCE_BYTES, Prover, VERSION, objection_to_welcome,
 };
 use crate::tls::Stream;
 
@@ -31,7 +32,6 @@ const JOIN_PAUSE: Duration = Duration::from_millis(300);
 const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
 /// How long TLS is tried where it is optional. A node of 0.1.0 never answers it, and can be refused only in plain text.
 const TLS_TIMEOUT: Duration = Duration::from_secs(1);
-const OTHER_SECRET: &str = "the two sides do not have the same 'cluster-secret', or one has none";
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
@@ -170,7 +170,7 @@ fn explain_tls(error: Error) -> Error {
 /// absent, and might found a cluster of its own.
 pub async fn refuse_encryption(socket: TcpStream) {
     let mut stream = Stream::Plain(socket);
-    refuse(&mut stream, "the two sides differ in 'tls-cluster'").await;
+    refuse(&mut stream, Objection::Encryption).await;
     let _ = stream.shutdown().await;
     let _ = timeout(
         LOOK_TIMEOUT,
@@ -204,14 +204,14 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     let said = [&hello[..], &stream.channel_binding()?].concat();
     let (nonce, proof) = match receive(&mut stream, &mut input).await? {
         HandshakeStep::Challenge { nonce, proof } => (nonce, proof),
-        HandshakeStep::Refused(why) => return Err(refusal(&why)),
+        HandshakeStep::Refused(why) => return Err(objected(&why)),
         _ => return Err(refusal("an unexpected step")),
     };
     let proved = policy
         .secrets()
         .into_iter()
         .find(|secret| secret.accepts(&proof, Prover::Acceptor, &said, &nonce));
-    let secret = proved.ok_or_else(|| refusal(OTHER_SECRET))?;
+    let secret = proved.ok_or_else(|| objected(&Objection::Secret))?;
     send(
         &mut stream,
         &HandshakeStep::Proof(secret.proof(Prover::Dialler, &said, &nonce)),
@@ -227,7 +227,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
             HandshakeStep::User(record) => users.push(record),
             HandshakeStep::Welcome { membership, former } => {
                 if let Some(why) = objection_to_welcome(&membership, me, expected) {
-                    return Err(refusal(&why));
+                    return Err(objected(&why));
                 }
                 return Ok(Welcome {
                     stream,
@@ -238,7 +238,7 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
                 });
             }
             HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
-            HandshakeStep::Refused(why) => return Err(refusal(&why)),
+            HandshakeStep::Refused(why) => return Err(objected(&why)),
             _ => return Err(refusal("an unexpected step")),
         }
     }
@@ -264,7 +264,7 @@ pub async fn accept(
         &introduction.name,
     );
     if let Some(why) = objection.as_ref().filter(|_| !claims) {
-        return Err(refuse(stream, why).await);
+        return Err(refuse(stream, why.clone()).await);
     }
     let nonce = nonce();
     let secret = introduction.policy.secret();
@@ -273,7 +273,7 @@ pub async fn accept(
     send(stream, &HandshakeStep::Challenge { nonce, proof }).await?;
     match receive(stream, &mut input).await? {
         HandshakeStep::Proof(proof) if secret.accepts(&proof, Prover::Dialler, &said, &nonce) => {}
-        _ => return Err(refuse(stream, OTHER_SECRET).await),
+        _ => return Err(refuse(stream, Objection::Secret).await),
     }
     let mut member = hello.member;
     if member.host.is_empty() {
@@ -283,9 +283,9 @@ pub async fn accept(
     if let Some(clusters) = objection {
         introduction.claims.make(ClusterClaim {
             at: member.peer_addr(),
-            clusters: clusters.clone(),
+            clusters: clusters.to_string(),
         });
-        return Err(refuse(stream, &clusters).await);
+        return Err(refuse(stream, clusters).await);
     }
     let former = match node
         .members
@@ -298,7 +298,7 @@ pub async fn accept(
             send(stream, &HandshakeStep::Dismissed(why.clone())).await?;
             return Err(refusal(&why));
         }
-        Err(why) => return Err(refuse(stream, &why).await),
+        Err(why) => return Err(refuse(stream, why).await),
     };
     let membership = node.membership();
     let is_member = membership.members.contains_key(&member.id);
@@ -482,18 +482,20 @@ async fn hear(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Byte
     }
 }
 
-async fn refuse(stream: &mut Stream, why: &str) -> Error {
-    let _ = send(stream, &HandshakeStep::Refused(why.to_owned())).await;
-    refusal(why)
+async fn refuse(stream: &mut Stream, why: Objection) -> Error {
+    let _ = send(stream, &HandshakeStep::Refused(why.clone())).await;
+    objected(&why)
+}
+
+fn objected(why: &Objection) -> Error {
+    match why {
+        Objection::OtherCluster(_) => Error::new(STRANGER, why.to_string()),
+        _ => refusal(&why.to_string()),
+    }
 }
 
 fn refusal(why: &str) -> Error {
-    let kind = if why.ends_with(ELSEWHERE) {
-        STRANGER
-    } else {
-        ErrorKind::PermissionDenied
-    };
-    Error::new(kind, why.to_owned())
+    Error::new(ErrorKind::PermissionDenied, why.to_owned())
 }
 
 fn nonce() -> [u8; NONCE_BYTES] {

@@ -48,7 +48,7 @@ impl Answers {
         let mut out = self.out.lock();
         let was_empty = out.is_empty();
         let is_urgent = matches!(response, Response::Pong { .. });
-        if matches!(response, Response::Reply { .. }) {
+        if matches!(response, Response::Reply { .. } | Response::Finished { .. }) {
             self.forwarded.store(true, Ordering::Relaxed);
         }
         out.push(id, is_urgent, |out| response.put(out));

@@ -40,10 +40,7 @@ pub(super) async fn run(server: Arc<Server>) {
         if !busy && attempts.begin(due, now, node.backups.last_backup().failed) {
             let name = scheduled_name(node.membership().cluster, due);
             if let Err(error) = server.begin_backup(&name) {
-                tracing::warn!(
-                    "The scheduled backup {name} did not begin: {}",
-                    error.trim_start_matches("ERR ")
-                );
+                tracing::warn!("The scheduled backup {name} did not begin: {error}");
                 node.backups.note_backup(None);
             }
         }

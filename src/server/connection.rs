@@ -533,7 +533,7 @@ impl Connection {
     }
 
     fn put(&mut self, finished: Finished, running: Running, now: Instant) {
-        let Finished { reply, wrote } = finished;
+        let Finished { reply, wrote, .. } = finished;
         self.wrote = wrote.or(self.wrote);
         let took = now.saturating_duration_since(running.began);
         if let Some(spec) = running.spec {

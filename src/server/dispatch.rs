@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::Server;
 use crate::base::headroom::{HEADROOM, NoHeadroom};
-use crate::commands::core::errors::{NO_AUTH, miscounted};
+use crate::commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
 use crate::commands::core::handling::InMulti;
 use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{ClientMode, Quorum};
@@ -152,10 +152,7 @@ impl Server {
                 Ok(called) => self.start_script(node, session, called, args, quorum),
                 Err(error) => done(error.into_reply()),
             },
-            Handler::Container => done(Reply::error(format!(
-                "ERR wrong number of arguments for '{}' command",
-                spec.full_name()
-            ))),
+            Handler::Container => done(wrong_arity(&spec.full_name()).into_reply()),
         }
     }
 

@@ -11,13 +11,13 @@ use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::{ClusterView, Membership, Subject};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
-use crate::node::Wish;
+use crate::node::{LayoutError, Wish};
 use crate::resp::Reply;
 use crate::ring::Layout;
 
 impl Server {
     pub(super) fn answer_of_layout(&self, asked: &OfLayout) -> Result<Reply, String> {
-        let error = |why: String| format!("ERR {why}");
+        let error = |why: LayoutError| format!("ERR {why}");
         let node = self.node();
         match asked {
             OfLayout::Show => Ok(self.layout()),

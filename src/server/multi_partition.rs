@@ -143,7 +143,7 @@ impl Calling {
         };
         let reply = self.run_with(&mut host, run.0.clone());
         let (ticket, wrote) = (host.ticket, host.wrote);
-        (Finished { reply, wrote }, ticket)
+        (Finished::done(reply, wrote), ticket)
     }
 
     /// What another node needs to run it.
@@ -314,7 +314,7 @@ impl MultiPartitionRun<'_> {
             // Both the script and its standby read it.
             finished.reply = finished.reply.into_whole();
             let has_written = self.doubtful || self.wrote.is_some();
-            if !has_written || !finished.was_not_done() || Instant::now() >= latest {
+            if !has_written || !finished.lacked_replicas() || Instant::now() >= latest {
                 return finished;
             }
             block_in_place(|| sleep(PAUSE));

@@ -15,7 +15,7 @@ use crate::cluster::{ClusterView, Membership, Opinion, Placement};
 use crate::commands::core::host::Host;
 use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupStatus, Listing, Unverified};
+use crate::node::{BackupError, BackupStatus, Listing, Unverified};
 use crate::replica::HintStats;
 use crate::replication::repair::throttle::Slice;
 use crate::replication::trace::shown;
@@ -27,6 +27,11 @@ impl Server {
     /// # Errors
     /// The whole text for the client.
     pub(super) fn answer_operator(&self, asked: &OperatorRequest) -> Result<Reply, String> {
+        let begun = |result: Result<(), BackupError>| {
+            result
+                .map(|()| Reply::ok())
+                .map_err(|why| format!("ERR {why}"))
+        };
         match asked {
             OperatorRequest::Nodes => Ok(self.nodes()),
             OperatorRequest::Hints => Ok(self.hints()),
@@ -37,13 +42,12 @@ impl Server {
             OperatorRequest::SyncOf(partition) => self.sync_of(*partition),
             OperatorRequest::SyncNow(scope) => self.begin_sync(scope),
             OperatorRequest::Backups => Ok(self.backups()),
-            OperatorRequest::Backup(name) => self.begin_backup(name).map(|()| Reply::ok()),
+            OperatorRequest::Backup(name) => begun(self.begin_backup(name)),
             OperatorRequest::BackupList { refresh } => Ok(self.backup_list(*refresh)),
-            OperatorRequest::Restore(restore) => self
-                .node()
-                .backups
-                .begin_restore(restore.clone(), self.settings.config().backup.clone())
-                .map(|()| Reply::ok()),
+            OperatorRequest::Restore(restore) => {
+                let config = self.settings.config().backup.clone();
+                begun(self.node().backups.begin_restore(restore.clone(), config))
+            }
             OperatorRequest::Layout(asked) => self.answer_of_layout(asked),
         }
     }
@@ -287,10 +291,7 @@ impl Server {
     }
 
     /// Begins a backup with the present settings.
-    ///
-    /// # Errors
-    /// The whole text for the client.
-    pub fn begin_backup(&self, name: &str) -> Result<(), String> {
+    pub fn begin_backup(&self, name: &str) -> Result<(), BackupError> {
         // The margin makes the backup fail before writes of clients do.
         let least = self.disk.lock().least;
         self.node().backups.begin_backup(

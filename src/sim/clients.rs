@@ -18,6 +18,7 @@ use super::world::World;
 use crate::base::id::{Db, Region};
 use crate::base::rng::Rng;
 use crate::causality::Dot;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::{Quorum, Session};
 use crate::commands::core::spec::Handler;
 use crate::commands::core::waiting::BlockTimeout;
@@ -62,9 +63,15 @@ pub struct Told {
 
 impl Told {
     fn of(finished: Option<Finished>) -> Told {
-        let Some(Finished { reply, wrote }) = finished else {
+        let Some(Finished {
+            reply,
+            wrote,
+            outcome,
+        }) = finished
+        else {
             return Told::nothing(Outcome::Unknown);
         };
+        check_agreement(outcome, &reply);
         let outcome = outcome_of(&reply);
         Told {
             outcome,
@@ -353,6 +360,23 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
             }
         }
     }
+}
+
+/// Clients and nodes of 0.2.0 retry by the text, other nodes by the field: both must say the same. These clients run no
+/// scripts, whose errors may say anything.
+fn check_agreement(field: CommandOutcome, reply: &Reply) {
+    // A command may also be done and find no memory for its reply.
+    let steering = |outcome| match outcome {
+        CommandOutcome::Done | CommandOutcome::NotDone(Obstacle::Rejected | Obstacle::NoMemory) => {
+            None
+        }
+        other => Some(other),
+    };
+    assert_eq!(
+        steering(field),
+        steering(CommandOutcome::of_released(reply)),
+        "{reply:?}"
+    );
 }
 
 fn outcome_of(reply: &Reply) -> Outcome {

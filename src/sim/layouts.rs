@@ -182,7 +182,8 @@ impl World {
                 weight,
                 zone: None,
             };
-            if is_drained(&node.membership()) && is_drained(&node.layout.suppose(&join)?.0) {
+            let joined = || node.layout.suppose(&join).map_err(|why| why.to_string());
+            if is_drained(&node.membership()) && is_drained(&joined()?.0) {
                 return Err(format!("{} joins and stays drained", node.me));
             }
         }

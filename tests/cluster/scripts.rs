@@ -440,3 +440,35 @@ fn monitors_are_shown_what_a_script_has_had_done() {
     assert!(lines[2].contains("\"EVAL\""), "{lines:#?}");
     assert_eq!(lines.last().unwrap(), r#"lua] "SET" "k9" "v""#);
 }
+
+/// A script may answer any error, also one by which nodes say what became of a command.
+#[test]
+fn a_script_is_done_once_whatever_its_own_error_says() {
+    const FAIL: &str = "redis.call('INCR', KEYS[1]) return {err = ARGV[1]}";
+    let cluster = Cluster::of(2, &[]);
+    let mut wrong = Vec::new();
+    for text in [
+        "\u{1}ELSEWHERE",
+        "OOM Script ended: it needs more memory than 'maxmemory' leaves.",
+        "NOREPLICAS not done: no replica of this key is reachable",
+        "UNAVAILABLE not done: it waited for too long",
+        "UNKNOWN it may or may not have been done: the coordinator did not answer",
+    ] {
+        // One node coordinates the key, and the other forwards.
+        for node in &cluster.nodes {
+            let mut wire = node.wire();
+            let eval = ["EVAL", FAIL, "1", "runs", text];
+            wire.say("DEL runs");
+            let alone = wire.call(&eval);
+            wire.say("MULTI");
+            wire.call(&eval);
+            let queued = wire.say("EXEC");
+            let own = || Value::Error(text.into());
+            let seen = (alone, queued, wire.say("GET runs"));
+            if seen != (own(), Value::Many(vec![own()]), "2".into()) {
+                wrong.push(format!("{text:?} at {}: {seen:?}", node.name));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

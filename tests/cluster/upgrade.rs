@@ -17,7 +17,7 @@ use redynamo::cluster::{Health, Member, MemberState, Membership, Outlook};
 use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
-use redynamo::peer::{Request, Response};
+use redynamo::peer::{PeerRefusal, Request, Response};
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
@@ -202,7 +202,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     Response::Done
                 }
                 Request::Apply { .. } => Response::Done,
-                _ => Response::Refused("not played here".into()),
+                _ => Response::Refused(PeerRefusal::failed("not played here")),
             };
             let mut out = BytesMut::new();
             response.put(&mut out);
@@ -285,7 +285,7 @@ fn a_dialler_of_0_1_0_is_refused_with_advice() {
         line.say(0, &V0_1_0.hello(1, cluster));
         let step = line.hear_step();
         assert!(
-            matches!(&step, HandshakeStep::Refused(why) if why.starts_with(ADVICE)),
+            matches!(&step, HandshakeStep::Refused(why) if why.to_string().starts_with(ADVICE)),
             "{step:?}"
         );
         assert!(line.hear().is_none());

@@ -270,6 +270,7 @@ fn a_dead_node_is_replaced_in_one_step() {
                 .layout
                 .wish(&replace, true)
                 .unwrap_err()
+                .to_string()
                 .contains("is live")
         );
         sleep(Duration::from_secs(5)).await;
@@ -341,6 +342,7 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
                 .layout
                 .wish(&removal, true)
                 .unwrap_err()
+                .to_string()
                 .contains("has not looked yet")
         );
         sleep(Duration::from_secs(10)).await;

@@ -31,6 +31,7 @@ mod layouts;
 mod leases;
 mod links;
 mod members;
+mod outcomes;
 mod plants;
 mod ranked;
 mod reads;

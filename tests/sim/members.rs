@@ -6,7 +6,7 @@ use std::time::Duration;
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::cluster::{Member, MemberState, Verdict};
 use redynamo::node::{Node, Reception, Wish};
-use redynamo::peer::{Request, Response};
+use redynamo::peer::{PeerRefusal, Request, Response};
 use redynamo::sim::World;
 use redynamo::sim::config::Weather;
 use redynamo::sim::net::Cut;
@@ -165,6 +165,7 @@ fn a_removed_member_is_told_and_never_admitted_again() {
                 .layout
                 .wish(&removal, true)
                 .unwrap_err()
+                .to_string()
                 .contains("is live")
         );
         world.crash(3, Crash::Kill);
@@ -175,6 +176,7 @@ fn a_removed_member_is_told_and_never_admitted_again() {
                 .layout
                 .wish(&removal, true)
                 .unwrap_err()
+                .to_string()
                 .contains("no member")
         );
         sleep(Duration::from_secs(2)).await;
@@ -187,7 +189,10 @@ fn a_removed_member_is_told_and_never_admitted_again() {
         let claims = |by: NodeId| {
             node(&world, 0).answer(by, Request::Claim(vec![(Partition(0), Term::NONE)]))
         };
-        assert!(matches!(claims(gone).await, Response::Refused(why) if why.contains("removed")));
+        assert!(matches!(
+            claims(gone).await,
+            Response::Refused(PeerRefusal::Removed)
+        ));
         assert!(matches!(claims(world.id(1)).await, Response::Terms(_)));
         // It starts again on its own disk, and has heard of nothing.
         let mut member = node(&world, 0).membership().members[&gone].clone();
@@ -254,7 +259,7 @@ fn a_name_is_given_again_only_to_whom_comes_for_a_member_that_nobody_reaches() {
             .admit(newcomer("n1"), true)
             .await
             .unwrap_err();
-        assert!(taken.contains("is taken by node"), "{taken}");
+        assert!(taken.to_string().contains("is taken by node"), "{taken}");
         [(0, 1), (1, 0)]
             .iter()
             .for_each(|(from, to)| world.set_cut(*from, *to, Some(Cut::Refuse)));

@@ -86,7 +86,10 @@ fn a_dead_member_can_be_removed_although_it_is_staged_to_own_everything() {
         sleep(Duration::from_secs(5)).await;
         layout.wish(&Wish::Remove(world.id(2)), true).unwrap();
         go_on_alone(&world, 2).await;
-        assert_eq!(layout.commit(&[]), Err("nobody would own anything".into()));
+        assert_eq!(
+            layout.commit(&[]),
+            Err(redynamo::cluster::ProposalError::NoOwners.into())
+        );
         world.end();
     });
 }

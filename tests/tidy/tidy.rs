@@ -9,6 +9,7 @@ mod citations;
 mod files;
 mod imports;
 mod names;
+mod outcomes;
 mod rooms;
 mod source;
 mod style;

@@ -5,8 +5,9 @@ use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 
 use super::error::{ImportError, RESHARDED, Result};
-use super::wire::{Args, Connection, args, bulk, code, describe, host, info_field, one_line};
+use super::wire::{Args, Connection, args, bulk, describe, host, info_field, one_line};
 use crate::cli::client::{items, text};
+use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
 use crate::resp::Reply;
 use crate::ring::Slot;
@@ -171,7 +172,12 @@ impl Primary {
     /// Turns an error reply into an error: one that waiting may mend, or one that it will not.
     pub fn checked(&self, reply: io::Result<Reply>) -> Result<Reply> {
         match reply.map_err(|error| self.broken(error))? {
-            Reply::Error(why) if matches!(code(&why), b"ERR" | b"NOPERM" | b"NOAUTH") => {
+            Reply::Error(why)
+                if matches!(
+                    ErrorCode::of_text(&why),
+                    ErrorCode::Generic | ErrorCode::NoPermission | ErrorCode::NoAuth
+                ) =>
+            {
                 Err(self.refuses(one_line(&why)))
             }
             Reply::Error(why) => Err(self.unavailable(one_line(&why))),
@@ -217,7 +223,9 @@ impl Primary {
     pub fn keys_of(&mut self, command: &Args) -> Result<Args> {
         self.talk(|primary, connection| {
             match connection.ask(&[&args!["COMMAND", "GETKEYS"], &command[..]].concat()) {
-                Ok(Reply::Error(why)) if code(&why) == b"ERR" => Ok(Vec::new()),
+                Ok(Reply::Error(why)) if ErrorCode::of_text(&why) == ErrorCode::Generic => {
+                    Ok(Vec::new())
+                }
                 reply => Ok(items(&primary.checked(reply)?)
                     .iter()
                     .filter_map(bulk)

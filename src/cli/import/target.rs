@@ -8,9 +8,10 @@ use bytes::Bytes;
 use super::batch::{TargetCommand, Unit, queued, runs, schedule, write_lane};
 use super::error::{ImportError, Result};
 use super::job::Job;
-use super::wire::{Args, Connection, args, bulk, code, describe, info_field, one_line};
+use super::wire::{Args, Connection, args, bulk, describe, info_field, one_line};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::cli::client::{field, int, items, text};
+use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::{Entrance, SurveyedNode};
 use crate::resp::Reply;
 use crate::ring::Partitions;
@@ -91,14 +92,19 @@ impl From<Failure> for ImportError {
 }
 
 fn classify(error: &[u8]) -> Failure {
-    match code(error) {
-        b"ERR" | b"WRONGTYPE" | b"NOGROUP" | b"BUSYGROUP" | b"NOSCRIPT" | b"INVALIDOBJ" => {
-            Failure::Rejected(one_line(error))
-        }
-        b"MISCONF" | b"OOM" | b"NOPERM" | b"NOAUTH" | b"WRONGPASS" => {
-            Failure::Fatal(one_line(error))
-        }
-        _ => Failure::Uncertain(one_line(error)),
+    match ErrorCode::of_text(error) {
+        ErrorCode::Generic
+        | ErrorCode::WrongType
+        | ErrorCode::NoGroup
+        | ErrorCode::BusyGroup
+        | ErrorCode::NoScript
+        | ErrorCode::InvalidObject => Failure::Rejected(one_line(error)),
+        ErrorCode::Misconfigured
+        | ErrorCode::OutOfMemory
+        | ErrorCode::NoPermission
+        | ErrorCode::NoAuth
+        | ErrorCode::WrongPassword => Failure::Fatal(one_line(error)),
+        ErrorCode::Other => Failure::Uncertain(one_line(error)),
     }
 }
 

@@ -10,6 +10,7 @@ use rustls::{ClientConnection, StreamOwned};
 
 use crate::base::num::parse_u64;
 use crate::cli::client::{self, Duplex};
+use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
 use crate::commands::core::session::DEFAULT_USER;
 use crate::rdb;
@@ -66,9 +67,9 @@ impl Connection {
         if let Reply::Error(why) = connection.ask(&greeting)? {
             let denied = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
             // The server's own text may quote the password.
-            return Err(match code(&why) {
-                b"NOAUTH" => denied("it wants a password"),
-                b"WRONGPASS" | b"ERR" if greeting.len() > 1 => {
+            return Err(match ErrorCode::of_text(&why) {
+                ErrorCode::NoAuth => denied("it wants a password"),
+                ErrorCode::WrongPassword | ErrorCode::Generic if greeting.len() > 1 => {
                     denied("the user or password is wrong")
                 }
                 _ => io::Error::other(one_line(&why)),
@@ -111,11 +112,6 @@ pub fn host(address: &str) -> &str {
         .rsplit_once(':')
         .map_or(address, |(host, _)| host)
         .trim_matches(['[', ']'])
-}
-
-/// The first word of an error reply.
-pub fn code(error: &[u8]) -> &[u8] {
-    error.split(|byte| *byte == b' ').next().unwrap_or_default()
 }
 
 /// A server's text, short and without control characters.

@@ -21,7 +21,7 @@ use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
 use crate::causality::Text;
 use crate::causality::expiry::Deadline;
-use crate::causality::text::TextSource;
+use crate::causality::text::{TextError, TextSource};
 use crate::model::text::{load_open, parts_of};
 use crate::model::{Draft, ReadText, Ttl, View};
 use crate::resp::Reply;
@@ -336,7 +336,7 @@ impl TextSource for Combined {
         self.texts.iter().map(Text::len).max().unwrap_or(0)
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let parts = self.texts.iter().map(|text| text.read(range.clone()));
         let parts = parts.collect::<Result<Vec<_>, _>>()?;
         Ok(self.operation.of(&parts).into())

@@ -1,13 +1,15 @@
 //! The error messages that clients see, once each, as Redis words them.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
 use bytes::Bytes;
 
 use super::call::Call;
 use super::handling::Mark;
+use super::known_error::KnownError;
+use super::outcome::{CommandOutcome, Obstacle};
 use super::spec::Spec;
-use crate::base::budget::NO_MEMORY;
 use crate::base::headroom::NoHeadroom;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
@@ -20,6 +22,8 @@ pub const BAD_FORMAT: &str = "ERR Bad data format";
 pub enum CommandError {
     /// What the client is told, prefix included (`ERR syntax error`).
     Refused(Cow<'static, str>),
+    /// Like `Refused`, for a reason that the coordinator or the server acts on.
+    Hindered(Obstacle, Cow<'static, str>),
     /// Rows could not be read or changed, through no fault of the command.
     Fault(Fault),
 }
@@ -28,19 +32,31 @@ pub enum CommandError {
 pub type Answer = Result<Reply, CommandError>;
 
 impl CommandError {
+    /// The error for an obstacle, with `detail` if its text has a place for one.
+    pub fn hindered(obstacle: Obstacle, detail: impl Display) -> CommandError {
+        CommandError::Hindered(
+            obstacle,
+            CommandOutcome::NotDone(obstacle).text(detail).into(),
+        )
+    }
+
+    /// A command that fails so has committed nothing.
+    pub fn outcome(&self) -> CommandOutcome {
+        CommandOutcome::NotDone(match self {
+            CommandError::Refused(_) => Obstacle::Rejected,
+            CommandError::Hindered(obstacle, _) => *obstacle,
+            CommandError::Fault(Fault::NoWrites(_)) => Obstacle::NoWrites,
+            CommandError::Fault(_) => Obstacle::Unavailable,
+        })
+    }
+
     /// The reply that tells the client.
     pub fn into_reply(self) -> Reply {
-        match self {
-            CommandError::Refused(text) => Reply::Error(text.into_owned().into()),
-            // The code that clients of Redis know for a disk that takes no writes.
-            CommandError::Fault(Fault::NoWrites(why)) => {
-                Reply::Error(format!("MISCONF not done: {why}").into())
-            }
-            // Nothing was committed: the client may try again.
-            CommandError::Fault(fault) => {
-                Reply::Error(format!("UNAVAILABLE not done: {fault}").into())
-            }
-        }
+        let outcome = self.outcome();
+        Reply::error(match self {
+            CommandError::Refused(text) | CommandError::Hindered(_, text) => text.into_owned(),
+            CommandError::Fault(fault) => outcome.text(fault),
+        })
     }
 }
 
@@ -51,8 +67,8 @@ impl From<Fault> for CommandError {
             Fault::LongName => {
                 "ERR the names of a key and of an element of it are too long together".into()
             }
-            Fault::Busy(told) => told.into(),
-            Fault::NoMemory => NO_MEMORY.into(),
+            Fault::Busy(told) => CommandError::Hindered(Obstacle::Busy, told.into()),
+            Fault::NoMemory => Obstacle::NoMemory.into(),
             fault => CommandError::Fault(fault),
         }
     }
@@ -60,7 +76,13 @@ impl From<Fault> for CommandError {
 
 impl From<NoHeadroom> for CommandError {
     fn from(_: NoHeadroom) -> Self {
-        NO_MEMORY.into()
+        Obstacle::NoMemory.into()
+    }
+}
+
+impl From<Obstacle> for CommandError {
+    fn from(obstacle: Obstacle) -> Self {
+        CommandError::hindered(obstacle, "")
     }
 }
 
@@ -178,11 +200,7 @@ pub fn miscounted(spec: &Spec, args: &[Bytes]) -> CommandError {
 
 /// A command was called with too few or too many arguments. `name` in lower case; `container|sub` for subcommands.
 pub fn wrong_arity(name: &str) -> CommandError {
-    format!(
-        "ERR wrong number of arguments for '{}' command",
-        name.to_lowercase()
-    )
-    .into()
+    format!("ERR {}", KnownError::WrongArity.text(name.to_lowercase())).into()
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::core::handling::InScript;
+use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::spec::Handler;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError};
@@ -39,13 +40,11 @@ pub struct Around<'a> {
 enum End {
     /// It wants what is not in this region.
     Elsewhere,
+    /// It needs more memory than is free.
+    Outgrown,
     /// Rows could not be read or changed.
     Fault(Fault),
 }
-
-/// The internal error for a script that needs another region. Its first byte sets it apart from the
-/// script's own errors.
-pub const ELSEWHERE: &str = "\u{1}ELSEWHERE";
 
 /// What is run.
 #[derive(Clone, Copy)]
@@ -65,7 +64,7 @@ pub struct What<'a> {
 /// Runs a script over a draft.
 ///
 /// # Errors
-/// [`ELSEWHERE`], faults, and that it was ended: then nothing of the draft may be kept.
+/// [`Obstacle::OtherRegion`], faults, and that it was ended: then nothing of the draft may be kept.
 pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
     let (
         overseer,
@@ -94,15 +93,13 @@ pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
         &mut host,
     );
     match host.end {
-        None if matches!(&reply, Reply::Error(why) if *why == lua::OUTGROWN) => {
-            Err(lua::OUTGROWN.into())
-        }
         // A script that was told to stop may have finished first, or with another reply.
         None => match overseer.must_end() {
             Some(why) => Err(format!("ERR {why}").into()),
             None => Ok(reply),
         },
-        Some(End::Elsewhere) => Err(ELSEWHERE.into()),
+        Some(End::Elsewhere) => Err(Obstacle::OtherRegion.into()),
+        Some(End::Outgrown) => Err(lua::OUTGROWN.into()),
         Some(End::Fault(fault)) => Err(CommandError::Fault(fault)),
     }
 }
@@ -200,6 +197,10 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
                 Called::Answered(refused.into_reply())
             }
         }
+    }
+
+    fn note_outgrown(&mut self) {
+        self.end.get_or_insert(End::Outgrown);
     }
 
     fn may_call(&mut self, args: &Arguments) -> Option<bool> {

@@ -25,6 +25,7 @@ use super::core::call::{Call, int};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::core::handling::{InScript, Mark};
 use super::core::notify::{EventNames, Events};
+use super::core::outcome::Obstacle;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::core::syntax::ArgumentKind;
 use super::elements::READ_AT_ONCE;
@@ -310,13 +311,15 @@ fn ids(args: &[Bytes]) -> Result<Vec<Id>, CommandError> {
 /// A group that must be there is not, or its stream is not.
 fn no_group(key: &[u8], group: &[u8], after: &str) -> CommandError {
     let [key, group] = [key, group].map(String::from_utf8_lossy);
-    format!("NOGROUP No such key '{key}' or consumer group '{group}'{after}").into()
+    let detail = format!("No such key '{key}' or consumer group '{group}'{after}");
+    CommandError::hindered(Obstacle::NoGroup, detail)
 }
 
 /// The error for a missing group of a stream that exists.
 fn no_such_group(key: &[u8], group: &[u8]) -> CommandError {
     let [key, group] = [key, group].map(String::from_utf8_lossy);
-    format!("NOGROUP No such consumer group '{group}' for key name '{key}'").into()
+    let detail = format!("No such consumer group '{group}' for key name '{key}'");
+    CommandError::hindered(Obstacle::NoGroup, detail)
 }
 
 fn xlen(call: &Call, view: &mut View) -> Answer {

@@ -89,14 +89,9 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// What a client is told whose group `key` does not have, given what another command answered to that.
-    pub fn refused(&self, key: &[u8], answer: Reply) -> Reply {
-        match (answer, self.group) {
-            (Reply::Error(text), Some((group, _))) if text.starts_with(b"NOGROUP") => {
-                no_group(key, group, IN_READING).into_reply()
-            }
-            (answer, _) => answer,
-        }
+    /// The error if the stream at `key` lacks the reader's group.
+    pub fn no_group(key: &[u8], group: &[u8]) -> CommandError {
+        no_group(key, group, IN_READING)
     }
 
     /// Each key with what stands for its id.

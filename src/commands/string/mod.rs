@@ -206,7 +206,8 @@ fn reply_with(view: &mut View, text: &Text, range: Range<usize>) -> Answer {
     }
     let (len, open) = (range.len() as u64, view.open_text(text)?);
     let pieces = parts_of(range, sizes.part)
-        .map(move |part| open.read(part).map_or_else(Reply::error, Reply::Bulk));
+        .map(move |part| open.read(part))
+        .map(|read| read.map_or_else(|why| Reply::error(why.to_string()), Reply::Bulk));
     Ok(Reply::Long(Long::new(ReplyShape::Bulk, len, pieces)))
 }
 

@@ -13,9 +13,10 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::frame::{Frame, Gathered};
-use super::{Backups, Site, read_frame};
+use super::{BackupError, Backups, Site, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
+use crate::env::CallError;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
@@ -70,7 +71,7 @@ enum Source {
 
 impl Backups {
     /// Writes anew the missing keys of a backup that lies in the nodes' own directories.
-    pub(super) async fn write_keys_of(self: &Arc<Self>, name: &str) -> Result<(), String> {
+    pub(super) async fn write_keys_of(self: &Arc<Self>, name: &str) -> Result<(), BackupError> {
         self.write_keys(name, self.files_everywhere(name).await?)
             .await
     }
@@ -80,7 +81,7 @@ impl Backups {
         self: &Arc<Self>,
         site: &Site,
         files: &[String],
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let mut opened = Vec::new();
         for file in files {
             opened.push(FileOf::new(Source::Shared(
@@ -93,7 +94,11 @@ impl Backups {
 
     /// Reading and writing run side by side, and a failure ends only the reading: a collection that was left half written
     /// would count as present in the next attempt.
-    async fn write_keys(self: &Arc<Self>, name: &str, files: Vec<FileOf>) -> Result<(), String> {
+    async fn write_keys(
+        self: &Arc<Self>,
+        name: &str,
+        files: Vec<FileOf>,
+    ) -> Result<(), BackupError> {
         let files = Files {
             files,
             partitions: None,
@@ -101,7 +106,8 @@ impl Backups {
             hiding: Hiding::default(),
             ahead: None,
         };
-        let failure = &OnceLock::new();
+        let first_failure = OnceLock::new();
+        let failure = &first_failure;
         let keys = stream::unfold(files, |mut files| async move {
             match files.next_key(self, name).await {
                 Ok(rows) => (!rows.is_empty() && failure.get().is_none()).then_some((rows, files)),
@@ -117,10 +123,10 @@ impl Backups {
             }
         };
         keys.for_each_concurrent(KEYS_AT_ONCE, write).await;
-        failure.get().cloned().map_or(Ok(()), Err)
+        first_failure.into_inner().map_or(Ok(()), Err)
     }
 
-    async fn write_key(self: &Arc<Self>, rows: LeafRows) -> Result<(), String> {
+    async fn write_key(self: &Arc<Self>, rows: LeafRows) -> Result<(), BackupError> {
         let Some(db) = rows
             .first()
             .and_then(|(row, _)| row.first())
@@ -133,10 +139,7 @@ impl Backups {
             return Ok(());
         }
         if u16::from(db.0) >= self.core.options.databases {
-            return Err(format!(
-                "it has a database {} and this node has none: raise databases",
-                db.0
-            ));
+            return Err(BackupError::NoDatabase(db.0));
         }
         let count = rows.len();
         self.core
@@ -144,14 +147,15 @@ impl Backups {
             .throttle
             .take_rows(Work::Repair, count, 0)
             .await;
-        if self.core.coordinator.write_anew(db, rows).await? {
+        let written = self.core.coordinator.write_anew(db, rows).await;
+        if written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
             self.backup.lock().rows += count as u64;
         }
         Ok(())
     }
 
     /// Looks for the files of a backup at all nodes. Those that are away must be too few to have what no other has.
-    async fn files_everywhere(&self, name: &str) -> Result<Vec<FileOf>, String> {
+    async fn files_everywhere(&self, name: &str) -> Result<Vec<FileOf>, BackupError> {
         let view = self.core.coordinator.view.load_full();
         let mut files = Vec::new();
         let mut away = Vec::new();
@@ -173,20 +177,16 @@ impl Backups {
             }
         }
         if files.is_empty() {
-            return Err(format!("there is no backup {name}"));
+            return Err(BackupError::NotFound(name.to_owned()));
         }
         if away.len() >= usize::from(self.core.options.write_quorum) {
-            let away = away.join(" and ");
-            return Err(format!(
-                "a part of it may lie at {away}, which cannot be asked for it: start what is down, bring what is older to this \
-                 version, or remove it (DYNAMO.REMOVE)"
-            ));
+            return Err(BackupError::NodesAway(away));
         }
         Ok(files)
     }
 
     /// The next frame of a file; none behind the last, and of a file that is not there.
-    async fn read_on(&self, name: &str, file: &mut FileOf) -> Result<Option<Frame>, String> {
+    async fn read_on(&self, name: &str, file: &mut FileOf) -> Result<Option<Frame>, BackupError> {
         match std::mem::replace(&mut file.source, Source::Ended) {
             Source::Ended => Ok(None),
             Source::Shared(site, reader) => {
@@ -209,8 +209,7 @@ impl Backups {
                     number,
                     place,
                 };
-                let frame = Frame::decode(frame).and_then(|frame| file.gathered.complete(frame));
-                let frame = frame.map_err(|error| error.to_string())?;
+                let frame = Frame::decode(frame).and_then(|frame| file.gathered.complete(frame))?;
                 Ok(Some(frame.unwrap_or(Frame::Part(Bytes::new()))))
             }
         }
@@ -222,7 +221,7 @@ impl Backups {
         name: &str,
         number: u32,
         place: FramePosition,
-    ) -> Result<Option<(Bytes, FramePosition)>, String> {
+    ) -> Result<Option<(Bytes, FramePosition)>, BackupError> {
         if node == self.core.me {
             let directory = self.core.options.backups.join(name);
             return self
@@ -234,28 +233,26 @@ impl Backups {
             number,
             place,
         };
-        let mut why = String::new();
+        let mut why = CallError::NotSent;
         for _ in 0..TRIES {
             why = match timeout(TIMEOUT, self.core.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
                 Ok(Ok(Response::Refused(why))) => {
-                    return Err(format!("{node} cannot read its file: {why}"));
+                    return Err(BackupError::PeerRefused(node, why));
                 }
-                Ok(Ok(_)) => return Err(format!("{node} gave an answer that does not fit")),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "no answer".to_owned(),
+                Ok(Ok(_)) => return Err(BackupError::PeerMisanswered(node)),
+                Ok(Err(error)) => error,
+                Err(_) => CallError::NoAnswer,
             };
             sleep(PAUSE).await;
         }
-        Err(format!(
-            "{node} has a part of it and does not answer: {why}"
-        ))
+        Err(BackupError::PeerSilent(node, why))
     }
 }
 
 impl Files {
     /// All rows of the next key; empty at the end.
-    async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, String> {
+    async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, BackupError> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
         while let Some((row, cell)) = self.next(backups, name).await? {
             if rows
@@ -275,7 +272,7 @@ impl Files {
         &mut self,
         backups: &Backups,
         name: &str,
-    ) -> Result<Option<(Bytes, Cell)>, String> {
+    ) -> Result<Option<(Bytes, Cell)>, BackupError> {
         loop {
             for file in &mut self.files {
                 file.fill(backups, name, (&mut self.partitions, self.region))
@@ -336,7 +333,7 @@ impl FileOf {
         backups: &Backups,
         name: &str,
         (partitions, region): (&mut Option<Partitions>, Option<Region>),
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         while self.rows.is_empty() && self.ahead.is_none() {
             match backups.read_on(name, self).await? {
                 None => return Ok(()),
@@ -347,14 +344,11 @@ impl FileOf {
                         .replace(theirs)
                         .is_some_and(|others| others != theirs)
                     {
-                        return Err(
-                            "its files are of different clusters: restore one after the other"
-                                .into(),
-                        );
+                        return Err(BackupError::MixedClusters);
                     }
                 }
                 Some(Frame::Region(next, _)) if Some(next) <= region => {
-                    return Err("the regions of a file are not in order".into());
+                    return Err(BackupError::Unordered);
                 }
                 Some(Frame::Region(next, known)) => self.ahead = Some((next, known)),
                 Some(Frame::Rows(rows)) => self.rows = rows.into(),

@@ -78,7 +78,7 @@ pub(super) fn frames_of(mut rows: CopiedRows) -> impl Iterator<Item = Result<Fra
         });
         let parts = large.collect::<Vec<_>>().into_iter().flat_map(|text| {
             let parts = parts_of(0..text.len(), PAGE_BYTES);
-            parts.map(move |part| text.read(part).map(Frame::Part).map_err(Fault::Store))
+            parts.map(move |part| text.read(part).map(Frame::Part).map_err(Fault::from))
         });
         parts.chain([page.map(Frame::Rows)])
     })

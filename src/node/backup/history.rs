@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use super::frame::Frame;
-use super::{BackupStage, Backups, Site};
+use super::{BackupError, BackupStage, Backups, Site};
 use crate::base::id::{Partition, Region};
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
@@ -32,7 +32,7 @@ impl Backups {
         self: &Arc<Self>,
         site: &Site,
         file: &str,
-    ) -> Result<BTreeSet<Region>, String> {
+    ) -> Result<BTreeSet<Region>, BackupError> {
         let mut reader = self.open_file(site, file).await?;
         let mut theirs = None;
         let mut open: Option<Restored> = None;
@@ -50,11 +50,8 @@ impl Backups {
                     self.close_restored(open.take()).await?;
                     // Rows that other files brought are looked for in the store.
                     let committer = self.core.replica().committer();
-                    committer
-                        .wait(committer.last())
-                        .await
-                        .map_err(|error| error.to_string())?;
-                    let theirs = theirs.ok_or("a backup that does not say where it is from")?;
+                    committer.wait(committer.last()).await?;
+                    let theirs = theirs.ok_or(BackupError::NoOrigin)?;
                     let restored = self.open_restored(theirs, region, known)?;
                     regions.extend(restored.regions.keys().copied());
                     open = Some(restored);
@@ -62,7 +59,7 @@ impl Backups {
                 // Reading has put them into their rows.
                 Frame::Part(_) => {}
                 Frame::Rows(rows) => {
-                    let restored = open.as_mut().ok_or("rows of no region")?;
+                    let restored = open.as_mut().ok_or(BackupError::NoRegion)?;
                     self.restore_rows(restored, rows).await?;
                 }
             }
@@ -71,14 +68,13 @@ impl Backups {
         Ok(regions)
     }
 
-    fn check_origin(&self, partitions: Partitions) -> Result<(), String> {
+    fn check_origin(&self, partitions: Partitions) -> Result<(), BackupError> {
         let mine = self.core.replica().partitions();
         if partitions.count() > mine.count() {
-            return Err(format!(
-                "it was made with {} partitions and this cluster has {}: found one with as many or more",
-                partitions.count(),
-                mine.count()
-            ));
+            return Err(BackupError::MorePartitions {
+                theirs: partitions.count(),
+                ours: mine.count(),
+            });
         }
         Ok(())
     }
@@ -90,7 +86,7 @@ impl Backups {
         theirs: Partitions,
         region: Region,
         known: Snapshot,
-    ) -> Result<Restored, String> {
+    ) -> Result<Restored, BackupError> {
         let replica = self.core.replica();
         let finer = replica.partitions().count() / theirs.count();
         let first = region.partition.0.saturating_mul(finer);
@@ -111,14 +107,15 @@ impl Backups {
                 _pinned,
             })
         } else {
-            Err(format!(
-                "it has a database {} and this node has none: raise databases",
-                region.db.0
-            ))
+            Err(BackupError::NoDatabase(region.db.0))
         }
     }
 
-    async fn restore_rows(&self, restored: &mut Restored, rows: LeafRows) -> Result<(), String> {
+    async fn restore_rows(
+        &self,
+        restored: &mut Restored,
+        rows: LeafRows,
+    ) -> Result<(), BackupError> {
         let bytes = rows.iter().map(|(row, _)| row.len() + 100).sum();
         self.core
             .coordinator
@@ -129,19 +126,19 @@ impl Backups {
         let mut by_region: BTreeMap<Region, LeafRows> = BTreeMap::new();
         let count = rows.len() as u64;
         for (row, cell) in rows {
-            let token = RowKey::token_of(&row).ok_or("a row of no key")?;
+            let token = RowKey::token_of(&row).ok_or(BackupError::NoKey)?;
             let db = restored
                 .regions
                 .keys()
                 .next()
-                .ok_or("rows of no region")?
+                .ok_or(BackupError::NoRegion)?
                 .db;
             let region = Region {
                 db,
                 partition: partitions.of_token(token),
             };
             if !restored.regions.contains_key(&region) || row.first() != Some(&db.0) {
-                return Err("a row that lies outside of its region".into());
+                return Err(BackupError::OutsideRegion);
             }
             by_region.entry(region).or_default().push((row, cell));
         }
@@ -159,7 +156,7 @@ impl Backups {
         restored: &mut Restored,
         region: Region,
         rows: LeafRows,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let replica = self.core.replica().clone();
         let known = restored.known.clone();
         let from = restored.reached.remove(&region).unwrap_or_default();
@@ -171,7 +168,7 @@ impl Backups {
     }
 
     /// Joins what was known of a region, now that all of its rows are here.
-    async fn close_restored(&self, restored: Option<Restored>) -> Result<(), String> {
+    async fn close_restored(&self, restored: Option<Restored>) -> Result<(), BackupError> {
         let Some(mut restored) = restored else {
             return Ok(());
         };
@@ -182,14 +179,8 @@ impl Backups {
         let Restored { known, regions, .. } = restored;
         for (region, incarnation) in regions {
             let joined = self.core.replica().join_copy(region, &known, incarnation);
-            let ticket = joined.map_err(|fault| fault.to_string())?;
-            let ticket = ticket.ok_or("a region was dropped meanwhile: begin again")?;
-            self.core
-                .replica()
-                .committer()
-                .wait(ticket)
-                .await
-                .map_err(|error| error.to_string())?;
+            let ticket = joined?.ok_or(BackupError::RegionDropped)?;
+            self.core.replica().committer().wait(ticket).await?;
         }
         self.backup.lock().regions += 1;
         Ok(())

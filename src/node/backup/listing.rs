@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::Backups;
+use super::{BackupError, Backups};
 use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
 use crate::storage::backup::Location;
@@ -36,7 +36,10 @@ impl Backups {
             let found = async {
                 let location = this.location(&config, 0).await?;
                 this.off(move || {
-                    entries(&*location).map_err(|error| format!("{location}: {error}"))
+                    entries(&*location).map_err(|source| BackupError::Io {
+                        path: location.to_string(),
+                        source,
+                    })
                 })
                 .await
             };
@@ -46,7 +49,7 @@ impl Backups {
                     ..Listing::default()
                 },
                 Err(error) => Listing {
-                    error: Some(error),
+                    error: Some(error.to_string()),
                     ..Listing::default()
                 },
             };

@@ -20,19 +20,16 @@ impl Backups {
     /// directory or, to write keys anew, the directories of all nodes.
     ///
     /// # Errors
-    /// The whole text for the client. A shared location may be slow, so its errors come in [`Backups::backup_status`].
+    /// A shared location may be slow, so its errors come in [`Backups::backup_status`].
     pub fn begin_restore(
         self: &Arc<Self>,
         restore: Restore,
         config: BackupConfig,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let name = restore.name.clone();
         let shared = config.location.is_some();
         if !shared && restore.partial {
-            return Err(
-                "ERR PARTIAL needs a backup-location: without one, move the damaged file away"
-                    .into(),
-            );
+            return Err(BackupError::PartialNeedsLocation);
         }
         if !shared && restore.how == Return::Anew {
             return self.begin(&name, BackupStage::Reading, |this| async move {
@@ -40,19 +37,23 @@ impl Backups {
             });
         }
         if !shared {
-            let files = files_of(&self.core.options.backups.join(&name))
-                .map_err(|error| format!("ERR there is no backup {name}: {error}"))?;
+            let files = files_of(&self.core.options.backups.join(&name)).map_err(|source| {
+                BackupError::NotInDirectory {
+                    name: name.clone(),
+                    source,
+                }
+            })?;
             let mut readers = files
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
-            if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(&name, reader)) {
-                let refused = why.clone();
+            if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(reader)) {
+                let refused = why(name.clone());
                 self.begin(
                     &name,
                     BackupStage::Reading,
                     move |_| async move { Err(refused) },
                 )?;
-                return Err(format!("ERR {why}"));
+                return Err(why(name));
             }
         }
         self.begin(&name, BackupStage::Reading, |this| async move {
@@ -64,17 +65,17 @@ impl Backups {
         self: &Arc<Self>,
         restore: Restore,
         config: &BackupConfig,
-    ) -> Result<(), String> {
+    ) -> Result<(), BackupError> {
         let site = Site {
             location: self.location(config, 0).await?,
             name: restore.name,
         };
         let entry = self.at(&site, CatalogEntry::read).await?;
         let Some(first) = entry.files.first() else {
-            return Err(format!(
-                "there is no backup {} in {}",
-                site.name, site.location
-            ));
+            return Err(BackupError::NotInLocation {
+                name: site.name,
+                location: site.location.to_string(),
+            });
         };
         let files = if config.location.is_some() {
             if restore.how == Return::AsItWas
@@ -83,7 +84,9 @@ impl Backups {
                 let this = self.clone();
                 let refusal = self
                     .at(&site, move |_, name| {
-                        Ok(this.would_stay_deleted(name, reader))
+                        Ok(this
+                            .would_stay_deleted(reader)
+                            .map(|why| why(name.to_owned())))
                     })
                     .await?;
                 refusal.map_or(Ok(()), Err)?;
@@ -149,13 +152,13 @@ impl Backups {
         }
     }
 
-    /// Why restoring a file with its history would bring nothing back, judged by its beginning. Damage is left to the
-    /// verification.
-    fn would_stay_deleted(&self, name: &str, mut reader: BackupReader) -> Option<String> {
-        let why = loop {
+    /// Why restoring a file with its history would bring nothing back, judged by its beginning: the error, given the
+    /// backup's name. Damage is left to the verification.
+    fn would_stay_deleted(&self, mut reader: BackupReader) -> Option<fn(String) -> BackupError> {
+        loop {
             match Frame::read(&mut reader).ok()?? {
                 Frame::Origin { cluster, .. } if cluster == self.members.membership().cluster => {
-                    break "it was made in this very cluster, where what was deleted since stays deleted";
+                    return Some(BackupError::SameCluster);
                 }
                 Frame::Rows(rows) => {
                     let gone = rows
@@ -165,14 +168,11 @@ impl Backups {
                     if gone * 2 <= rows.len() {
                         return None;
                     }
-                    break "most of it was deleted here since, and would stay deleted";
+                    return Some(BackupError::MostlyDeleted);
                 }
                 _ => {}
             }
-        };
-        Some(format!(
-            "{why}: 'DYNAMO.RESTORE {name} ANEW' writes its keys anew"
-        ))
+        }
     }
 
     fn has_removed(&self, row: &Bytes, cell: &Cell) -> bool {

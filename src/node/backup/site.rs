@@ -26,7 +26,7 @@ impl Backups {
         &self,
         config: &BackupConfig,
         reserve: u64,
-    ) -> Result<Arc<dyn Location>, String> {
+    ) -> Result<Arc<dyn Location>, BackupError> {
         let shared = config.location.clone();
         let own = self.core.options.backups.clone();
         self.off(move || -> io::Result<Arc<dyn Location>> {

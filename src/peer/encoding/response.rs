@@ -29,11 +29,17 @@ impl Response {
             }
             Response::Reply { reply, wrote } => {
                 out.put_u8(3);
-                out.put_u8(wrote.is_some().into());
-                if let Some((region, dot)) = wrote {
-                    put_region(*region, out);
-                    dot.put(out);
-                }
+                put_wrote(out, *wrote);
+                reply.put(out);
+            }
+            Response::Finished {
+                reply,
+                wrote,
+                outcome,
+            } => {
+                out.put_u8(31);
+                out.put_u8(outcome.number());
+                put_wrote(out, *wrote);
                 reply.put(out);
             }
             Response::Done => out.put_u8(4),
@@ -43,7 +49,7 @@ impl Response {
             }
             Response::Refused(why) => {
                 out.put_u8(5);
-                put_bytes(out, why.as_bytes());
+                put_bytes(out, why.to_string().as_bytes());
             }
             Response::Row(answer) => {
                 out.put_u8(6);
@@ -173,22 +179,23 @@ impl Response {
                 })?,
             },
             2 => Response::Members(Membership::read(reader)?),
-            3 => {
-                let wrote = read_option(reader, |reader| {
-                    Ok((read_region(reader)?, Dot::read(reader)?))
-                })?;
-                Response::Reply {
-                    reply: Reply::read(reader)?,
-                    wrote,
-                }
-            }
+            3 => Response::Reply {
+                wrote: read_wrote(reader)?,
+                reply: Reply::read(reader)?,
+            },
+            31 => Response::Finished {
+                outcome: CommandOutcome::of_number(reader.u8()?)
+                    .ok_or(DecodeError::Unknown("outcome"))?,
+                wrote: read_wrote(reader)?,
+                reply: Reply::read(reader)?,
+            },
             4 => Response::Done,
             29 => Response::UpTo(Acknowledgement::read(reader)?),
             26 => Response::Users {
                 records: read_all(reader, UserRecord::read)?,
                 digest: reader.u128()?,
             },
-            5 => Response::Refused(reader.text()?),
+            5 => Response::Refused(PeerRefusal::of_text(reader.text()?)),
             6 => Response::Row(read_row_answer(reader)?),
             30 => Response::Rows(read_all(reader, |it| read_option(it, read_row_answer))?),
             7 => Response::Roots {
@@ -242,4 +249,17 @@ impl Response {
             Err(DecodeError::Trailing)
         }
     }
+}
+
+fn put_wrote(out: &mut BytesMut, wrote: Option<(Region, Dot)>) {
+    put_option(out, wrote.as_ref(), |out, (region, dot)| {
+        put_region(*region, out);
+        dot.put(out);
+    });
+}
+
+fn read_wrote(reader: &mut Reader) -> Decoded<Option<(Region, Dot)>> {
+    read_option(reader, |reader| {
+        Ok((read_region(reader)?, Dot::read(reader)?))
+    })
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rpds::RedBlackTreeMapSync;
 
 use crate::base::invariant::check;
-use crate::causality::text::{LargeText, TextSource};
+use crate::causality::text::{LargeText, TextError, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
 use crate::storage::{BlobWriter, Blobs, Store, StoreError};
@@ -67,9 +67,9 @@ impl TextSource for Blob {
         self.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let read = self.store.files.read(self.id, range);
-        read.map_err(|error| error.to_string())
+        read.map_err(|error| TextError::Store(error.to_string()))
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::blob::BlobTable;
 use super::layout::{self, PageRows, PageSource};
 use super::store_fault;
-use crate::causality::text::{Paged, TextSource};
+use crate::causality::text::{Paged, TextError, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
 use crate::model::text::load_open;
@@ -96,7 +96,8 @@ impl TextSource for FrozenText {
         self.paged.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
-        layout::read(&*self.pages, &self.paged, range).map_err(|fault| fault.to_string())
+    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
+        layout::read(&*self.pages, &self.paged, range)
+            .map_err(|fault| TextError::Store(fault.to_string()))
     }
 }

@@ -101,7 +101,7 @@ pub(super) fn read(
             if from < to {
                 let blob = source.blobs().get(extent.blob)?;
                 let bytes = blob.read(from - extent.offset..to - extent.offset);
-                layers.push((from, bytes.map_err(Fault::Store)?));
+                layers.push((from, bytes?));
             }
         }
     }

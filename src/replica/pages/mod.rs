@@ -206,7 +206,7 @@ impl Pages {
         }
         let mut blob = self.new_blob(text.len())?;
         for part in parts_of(0..text.len(), self.sizes.part) {
-            blob.write(&text.read(part).map_err(Fault::Store)?)?;
+            blob.write(&text.read(part)?)?;
         }
         blob.finish_blob()
     }

@@ -39,6 +39,7 @@ use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
 use crate::cluster::ClusterView;
 use crate::commands::Call;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::waiting::Waits;
 use crate::env::Env;
 use crate::model::RowKey;
@@ -400,13 +401,11 @@ enum Looked {
 
 async fn look(coordinator: Arc<Coordinator>, task: Task) -> Looked {
     let finished = coordinator.run(task).await;
-    match &finished.reply {
-        reply if is_nothing(reply) => Looked::Nothing,
-        Reply::Error(text)
-            if text.starts_with(b"NOREPLICAS") || text.starts_with(b"UNAVAILABLE") =>
-        {
-            Looked::Unreached
-        }
+    match finished.outcome {
+        _ if is_nothing(&finished.reply) => Looked::Nothing,
+        CommandOutcome::NotDone(
+            Obstacle::NoReplicas | Obstacle::Unavailable | Obstacle::TooLate,
+        ) => Looked::Unreached,
         _ => Looked::Found(finished),
     }
 }

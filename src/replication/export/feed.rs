@@ -97,10 +97,7 @@ impl Coordinator {
         };
         let regions: Vec<Region> = (0..self.databases).flat_map(of_db).collect();
         self.check_speaks_for(&regions)?;
-        self.syncs
-            .catch_up(&regions)
-            .await
-            .map_err(ExportError::Refused)?;
+        self.syncs.catch_up(&regions).await?;
         let mut open = self.feeds.open.lock();
         if open.len() >= MAX_FEEDS {
             return Err(ExportError::TooMany);

@@ -21,10 +21,11 @@ pub(super) use self::feed::Feeds;
 pub use self::summary::ExportSummary;
 use super::Coordinator;
 use super::multi_key::scan::{ScanScope, is_asked};
+use super::repair::sync::CatchUpError;
 use crate::base::id::{NodeId, Partition};
 use crate::commands::node::follow::Follower;
 use crate::model::Fault;
-use crate::peer::{FeedPlan, FeedStep, Request, Response};
+use crate::peer::{FeedPlan, FeedStep, PeerRefusal, Request, Response};
 use crate::replica::TapError;
 use crate::resp::Reply;
 use crate::resp::parts::items;
@@ -57,9 +58,18 @@ pub enum ExportError {
     /// There are too many feeds.
     #[error("{} exports and replicas are being served already", feed::MAX_FEEDS)]
     TooMany,
-    /// The reason that a node gave.
-    #[error("{0}")]
-    Refused(String),
+    /// The layout changed while the export began.
+    #[error("partitions are changing hands")]
+    LayoutChanged,
+    /// The libraries of functions cannot be read.
+    #[error("too few nodes answer for the functions")]
+    NoFunctions,
+    /// The named node refused a step.
+    #[error("{0}: {1}")]
+    Refused(String, PeerRefusal),
+    /// This node may lack acknowledged writes.
+    #[error(transparent)]
+    CatchUp(#[from] CatchUpError),
     /// Changes were lost.
     #[error(transparent)]
     Tap(#[from] TapError),
@@ -127,7 +137,7 @@ impl Export {
             export.ask_all(step).await?;
         }
         if coordinator.shares(scope)? != shares {
-            return Err(ExportError::Refused("partitions are changing hands".into()));
+            return Err(ExportError::LayoutChanged);
         }
         Ok(export)
     }
@@ -247,10 +257,9 @@ impl Coordinator {
         .await
         {
             Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
-            Ok(Ok(Response::Refused(why))) => Err(ExportError::Refused(format!(
-                "{}: {why}",
-                self.member_name(node)
-            ))),
+            Ok(Ok(Response::Refused(why))) => {
+                Err(ExportError::Refused(self.member_name(node), why))
+            }
             _ => Err(ExportError::Silent(self.member_name(node))),
         }
     }

@@ -8,6 +8,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep};
 
 use super::scan::ScanScope;
+use super::sweep_error::SweepError;
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::model::Delta;
 use crate::peer::{Request, Response};
@@ -33,31 +34,28 @@ struct Clearing {
 }
 
 /// The answer of a node that was asked to clear.
-type ClearAnswer = BoxFuture<'static, Result<(), String>>;
+type ClearAnswer = BoxFuture<'static, Result<(), SweepError>>;
 
 impl Coordinator {
-    pub(super) async fn flush(
-        self: &Arc<Self>,
-        scope: ScanScope,
-        which: Option<Db>,
-    ) -> Result<Reply, String> {
+    pub(super) async fn flush(self: &Arc<Self>, scope: ScanScope, which: Option<Db>) -> Finished {
         let dbs: Vec<Db> = match which {
             Some(db) => vec![db],
             None => (0..self.databases).map(|db| Db(db as u8)).collect(),
         };
-        let asked =
-            self.by_coordinator(scope, dbs)?
-                .into_iter()
-                .map(|(node, regions)| async move {
-                    if node == self.view.load().me {
-                        self.clear_here(&regions, None).await
-                    } else {
-                        self.clear_at(node, regions, None).await
-                    }
-                });
+        let shares = match self.by_coordinator(scope, dbs) {
+            Ok(shares) => shares,
+            Err(why) => return Finished::not_done(why),
+        };
+        let asked = shares.into_iter().map(|(node, regions)| async move {
+            if node == self.view.load().me {
+                self.clear_here(&regions, None).await
+            } else {
+                self.clear_at(node, regions, None).await
+            }
+        });
         // Some nodes may have cleared their regions although another failed.
-        let done: Result<(), String> = join_all(asked).await.into_iter().collect();
-        Ok(done.map_or_else(|why| Finished::unknown(why).reply, |()| Reply::ok()))
+        let done: Result<(), SweepError> = join_all(asked).await.into_iter().collect();
+        done.map_or_else(Finished::unknown, |()| Reply::ok().into())
     }
 
     /// Asks another node to clear regions; the request leaves at once.
@@ -74,8 +72,8 @@ impl Coordinator {
             let timeout = this.timeout * (BEGINNING + CLEARING);
             match this.within(None, timeout, call).await {
                 Ok(Ok(Response::Done)) => Ok(()),
-                Ok(Ok(Response::Refused(why))) => Err(why),
-                _ => Err(format!("node {node} did not answer: some keys may be left")),
+                Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
+                _ => Err(SweepError::ClearUnanswered(node)),
             }
         }
         .boxed()
@@ -86,7 +84,7 @@ impl Coordinator {
         self: &Arc<Self>,
         regions: &[Region],
         until_ms: Option<u64>,
-    ) -> Result<(), String> {
+    ) -> Result<(), SweepError> {
         let latest = self.env.uptime_ms() + (self.timeout * BEGINNING).as_millis() as u64;
         let until_ms = until_ms.unwrap_or(latest);
         let mut passed_on = Vec::new();
@@ -101,7 +99,7 @@ impl Coordinator {
         regions: &[Region],
         until_ms: u64,
         passed_on: &mut Vec<ClearAnswer>,
-    ) -> Result<(), String> {
+    ) -> Result<(), SweepError> {
         let known: Vec<Region> = regions
             .iter()
             .copied()
@@ -130,7 +128,7 @@ impl Coordinator {
             if Instant::now() < deadline {
                 self.terms.step_back(tried).await
             } else {
-                return Err("another node coordinates these keys as well".into());
+                return Err(SweepError::Rival);
             }
         }
         // A client that waits in a group that is gone is told so.
@@ -170,7 +168,7 @@ impl Coordinator {
         regions: &[Region],
         whole: &BTreeMap<Region, Term>,
         deadline: Instant,
-    ) -> Result<Vec<Region>, String> {
+    ) -> Result<Vec<Region>, SweepError> {
         let mut clearing = Vec::new();
         let mut empty = Vec::new();
         let mut deposed = Vec::new();
@@ -198,10 +196,7 @@ impl Coordinator {
                 let fan_out = self.replicate_to_slots(&replica_slots, delta.clone(), under, false);
                 (delta, fan_out)
             };
-            let cleared = self
-                .replica
-                .clear(*region, tell)
-                .map_err(|fault| fault.to_string())?;
+            let cleared = self.replica.clear(*region, tell)?;
             match cleared {
                 Some((ticket, (delta, mut fan_out))) => {
                     fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
@@ -231,7 +226,7 @@ impl Coordinator {
         self: &Arc<Self>,
         mut clearing: Vec<Clearing>,
         deadline: Instant,
-    ) -> Result<Vec<Region>, String> {
+    ) -> Result<Vec<Region>, SweepError> {
         let mut deposed = Vec::new();
         let mut give_up_at = None;
         let mut tried = 0u32;
@@ -255,10 +250,11 @@ impl Coordinator {
                         let now = Instant::now();
                         if now >= *give_up_at.get_or_insert(deadline.min(now + self.timeout)) {
                             let have = one.fan_out.have(0, need.strict);
-                            return Err(format!(
-                                "{have} of {} replicas cleared {region} in time",
-                                need.replicas
-                            ));
+                            return Err(SweepError::FewCleared {
+                                have,
+                                need: need.replicas,
+                                region,
+                            });
                         }
                         short.push(one);
                     }

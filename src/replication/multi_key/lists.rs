@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::commands::Call;
 use crate::commands::core::waiting::Waits;
 use crate::commands::list::{End, ends_moved};
-use crate::replication::{Coordinator, Finished, Started, Task, may_have_been_done};
+use crate::replication::{Coordinator, Finished, Started, Task};
 use crate::resp::Reply;
 
 impl Coordinator {
@@ -54,7 +54,7 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let (from, to) = ends_moved(&call).map_err(|error| Finished::reply(error.into_reply()))?;
+        let (from, to) = ends_moved(&call)?;
         let [source, target] = [1, 2].map(|at| call.arg(at).clone());
         // The other key must be a list as well, or nothing; unless there is nothing to move.
         let there = self.plain(task, "LLEN", [source.clone()]).await?;
@@ -80,11 +80,8 @@ impl Coordinator {
             )
         };
         match push(to, target, element.clone()).await {
-            Ok(put) => Ok(Finished {
-                reply: Reply::Bulk(element),
-                wrote: put.wrote,
-            }),
-            Err(unknown) if may_have_been_done(&unknown.reply) => Err(unknown),
+            Ok(put) => Ok(Finished::done(Reply::Bulk(element), put.wrote)),
+            Err(unknown) if unknown.outcome.may_be_done() => Err(unknown),
             Err(refused) => {
                 let back = push(from, source, element).await;
                 back.map_err(|_| {

@@ -7,3 +7,4 @@ pub mod scan;
 mod scatter;
 mod sort;
 pub mod steps;
+pub mod sweep_error;

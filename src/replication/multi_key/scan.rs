@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
+use super::sweep_error::SweepError;
 use crate::base::glob;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, NodeId, Partition, Region};
@@ -94,20 +95,24 @@ impl Coordinator {
                 .await
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => self.random_key(scope, db).await,
-            ClusterCall::Flush(which) => self.flush(scope, which).await,
+            ClusterCall::Flush(which) => return self.flush(scope, which).await,
             // The task that serves the connection looks and keeps what is seen, or waits.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
             }
-            ClusterCall::Migrate(_) => Err("only the server connects to other servers".into()),
+            ClusterCall::Migrate(_) => {
+                return Finished::not_done("only the server connects to other servers");
+            }
             ClusterCall::Status => {
-                Err("only whoever serves a connection knows how all nodes are".into())
+                return Finished::not_done(
+                    "only whoever serves a connection knows how all nodes are",
+                );
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
                 Ok(asked.combine(vec![self.listening_here(&asked)]))
             }
             ClusterCall::Listening(asked) => Ok(self.listening(&asked).await),
-            ClusterCall::Scripts(asked) => Ok(self.about_scripts(asked).await),
+            ClusterCall::Scripts(asked) => return self.about_scripts(asked).await,
             ClusterCall::CountInSlot(slot) => self
                 .keys_in_slot(db, slot, usize::MAX)
                 .await
@@ -138,9 +143,7 @@ impl Coordinator {
                 .wait_aof((db, wrote), local, replicas, timeout_ms)
                 .await),
         };
-        reply
-            .unwrap_or_else(|why| Finished::not_done(why).reply)
-            .into()
+        reply.map_or_else(Finished::not_done, Finished::reply)
     }
 
     async fn scan(
@@ -151,7 +154,7 @@ impl Coordinator {
         pattern: Option<Bytes>,
         kind: Option<Bytes>,
         count: u64,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, SweepError> {
         let of = kind.as_deref().map(Kind::named);
         if of == Some(None) {
             // No key has an unknown type.
@@ -195,7 +198,7 @@ impl Coordinator {
         scope: ScanScope,
         db: Db,
         pattern: &Bytes,
-    ) -> Result<Reply, String> {
+    ) -> Result<Reply, SweepError> {
         let all = glob::is_everything(pattern);
         let mut from = Some(0);
         let (mut found, mut growth) = (Vec::new(), HEADROOM.growth());
@@ -222,7 +225,7 @@ impl Coordinator {
         db: Db,
         token: u64,
         (count, of): (u32, Option<Kind>),
-    ) -> Result<KeyPage, String> {
+    ) -> Result<KeyPage, SweepError> {
         let partitions = self.replica.partitions();
         let Some(first) = Token::from_raw(token) else {
             return Ok((Vec::new(), None));
@@ -238,7 +241,7 @@ impl Coordinator {
                 view.epoch.clone(),
             )
         };
-        let node = node.ok_or("a partition has no reachable replica")?;
+        let node = node.ok_or(SweepError::NoReplica)?;
         let (keys, next) = if !asked {
             (Vec::new(), None)
         } else if node == me {
@@ -261,7 +264,7 @@ impl Coordinator {
                 .await
             {
                 Ok(Ok(Response::Keys { keys, next })) => (keys, next),
-                _ => return Err(format!("node {node} did not answer a scan")),
+                _ => return Err(SweepError::ScanUnanswered(node)),
             }
         };
         let next_partition = || {
@@ -280,7 +283,7 @@ impl Coordinator {
         token: u64,
         count: u32,
         of: Option<Kind>,
-    ) -> Result<KeyPage, String> {
+    ) -> Result<KeyPage, SweepError> {
         let _pinned = self.syncs.pin(&[region]);
         self.syncs.catch_up(&[region]).await?;
         let now = self.env.now_ms();
@@ -289,18 +292,12 @@ impl Coordinator {
         }
         // A key that was acknowledged must be seen, and scans read the store.
         let replica = self.replica.clone();
-        replica
-            .committer()
-            .wait(replica.committer().last())
-            .await
-            .map_err(|error| error.to_string())?;
+        replica.committer().wait(replica.committer().last()).await?;
         let scanned = blocking(&*self.env, move || {
             replica.scan(region, token, count as usize, now, of)
         })
         .await;
-        let (keys, next) = scanned
-            .ok_or("this node is stopping")?
-            .map_err(|fault| fault.to_string())?;
+        let (keys, next) = scanned.ok_or(SweepError::Stopping)??;
         Ok((
             keys.into_iter()
                 .map(|scanned| (scanned.token.raw(), scanned.key))
@@ -315,7 +312,7 @@ impl Coordinator {
         db: Db,
         slot: Slot,
         count: usize,
-    ) -> Result<Vec<Bytes>, String> {
+    ) -> Result<Vec<Bytes>, SweepError> {
         let last = Token::last_of(slot).raw();
         let mut from = Some(Token::first_of(slot).raw());
         let mut found = Vec::new();
@@ -334,7 +331,7 @@ impl Coordinator {
         Ok(found)
     }
 
-    async fn random_key(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Reply, String> {
+    async fn random_key(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Reply, SweepError> {
         const TRIES: u64 = 64;
         let start = self.env.random() & Token::MAX.raw();
         let mut from = start;
@@ -357,11 +354,11 @@ impl Coordinator {
     }
 
     /// Tallies of a database, summed over all partitions.
-    pub async fn db_tally(self: &Arc<Self>, db: Db) -> Result<Tally, String> {
+    pub async fn db_tally(self: &Arc<Self>, db: Db) -> Result<Tally, SweepError> {
         self.tally_of(ScanScope::Everywhere, db).await
     }
 
-    async fn tally_of(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Tally, String> {
+    async fn tally_of(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Tally, SweepError> {
         let mut sum = Tally::default();
         let _epoch = self.view.load().epoch.clone();
         let asked =
@@ -384,17 +381,14 @@ impl Coordinator {
                     }
                 });
         for tally in join_all(asked).await {
-            sum.add(&tally.ok_or("a node did not answer")?);
+            sum.add(&tally.ok_or(SweepError::CountUnanswered)?);
         }
         Ok(sum)
     }
 
     /// Sum of this node's facts on some regions.
-    pub async fn tally_here(self: &Arc<Self>, regions: &[Region]) -> Result<Tally, String> {
-        self.replica
-            .intake()
-            .check_sound()
-            .map_err(|fault| fault.to_string())?;
+    pub async fn tally_here(self: &Arc<Self>, regions: &[Region]) -> Result<Tally, SweepError> {
+        self.replica.intake().check_sound()?;
         let _pinned = self.syncs.pin(regions);
         self.syncs.catch_up(regions).await?;
         let known = regions.iter().filter(|region| self.replica.knows(**region));
@@ -409,7 +403,7 @@ impl Coordinator {
         &self,
         scope: ScanScope,
         dbs: impl IntoIterator<Item = Db>,
-    ) -> Result<BTreeMap<NodeId, Vec<Region>>, String> {
+    ) -> Result<BTreeMap<NodeId, Vec<Region>>, SweepError> {
         let view = self.view.load();
         let mut nodes: BTreeMap<NodeId, Vec<Region>> = BTreeMap::new();
         for db in dbs {
@@ -419,9 +413,7 @@ impl Coordinator {
                 .iter()
                 .filter(|at| is_asked(scope, &view, *at))
             {
-                let node = view
-                    .coordinator(partition)
-                    .ok_or("a partition has no reachable replica")?;
+                let node = view.coordinator(partition).ok_or(SweepError::NoReplica)?;
                 let node = view.way_to(node);
                 nodes
                     .entry(node)

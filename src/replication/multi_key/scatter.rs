@@ -11,7 +11,7 @@ use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::Region;
 use crate::commands::core::spec::{Across, Combine, Flags, Keys};
 use crate::replication::MANY_ARGUMENTS;
-use crate::replication::{Coordinator, Finished, Started, Task, arguments, may_have_been_done};
+use crate::replication::{Coordinator, Finished, Started, Task, arguments};
 use crate::resp::{Arguments, Reply};
 use crate::storage::Ticket;
 
@@ -201,25 +201,27 @@ impl Split {
 
     fn finished(self) -> Finished {
         let wrote = self.done.iter().rev().find_map(|finished| finished.wrote);
-        let replies: Vec<Reply> = self
-            .done
-            .into_iter()
-            .map(|finished| finished.reply)
-            .collect();
-        let reply = failure(&replies, self.writes)
-            .unwrap_or_else(|| combined(replies, self.combine, &self.places));
-        Finished { reply, wrote }
+        if let Some(failed) = failure(&self.done, self.writes) {
+            return Finished { wrote, ..failed };
+        }
+        let replies = self.done.into_iter().map(|finished| finished.reply);
+        Finished::done(
+            combined(replies.collect(), self.combine, &self.places),
+            wrote,
+        )
     }
 }
 
-/// The error of the whole command if a part failed. A write is not reported as not done if another
+/// The result of the whole command if a part failed. A write is not reported as not done if another
 /// part may have taken effect.
-fn failure(replies: &[Reply], writes: bool) -> Option<Reply> {
-    let error = replies.iter().find(|reply| reply.is_error())?;
-    if writes && replies.iter().any(may_have_been_done) {
-        Some(Finished::unknown("not all of its keys' replicas answered as they should").reply)
+fn failure(parts: &[Finished], writes: bool) -> Option<Finished> {
+    let failed = parts.iter().find(|part| part.reply.is_error())?;
+    if writes && parts.iter().any(|part| part.outcome.may_be_done()) {
+        Some(Finished::unknown(
+            "not all of its keys' replicas answered as they should",
+        ))
     } else {
-        Some(error.clone())
+        Some(failed.clone())
     }
 }
 

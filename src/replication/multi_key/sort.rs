@@ -8,13 +8,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::element_export;
-use crate::base::budget::NO_MEMORY;
-use crate::base::headroom::{Growth, HEADROOM, NoHeadroom};
+use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::ActorId;
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Dot, Position};
 use crate::commands::Call;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::generic::sort::{Pattern, Sort};
 use crate::model::Image;
 use crate::model::look::ExportedElement;
@@ -32,9 +32,8 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let refused = |error: crate::commands::CommandError| Finished::reply(error.into_reply());
         let key = call.arg(1);
-        let sort = Sort::parse(&call).map_err(refused)?;
+        let sort = Sort::parse(&call)?;
         let kind = match self.plain(task, "TYPE", [key.clone()]).await?.reply {
             Reply::Simple(name) => Kind::named(&name),
             _ => None,
@@ -58,7 +57,7 @@ impl Coordinator {
             }
             None => None,
         };
-        let elements = sort.arrange(kind, elements, weights).map_err(refused)?;
+        let elements = sort.arrange(kind, elements, weights)?;
         let gets = || {
             sort.gets
                 .iter()
@@ -98,9 +97,13 @@ impl Coordinator {
                     Some((key, None)) => self.plain(task, "GET", [key]).await,
                     Some((key, Some(field))) => self.plain(task, "HGET", [key, field]).await,
                 };
-                match read.map(|done| done.reply).map_err(|failed| failed.reply) {
+                match read.map(|done| done.reply) {
                     Ok(Reply::Bulk(text)) => Ok(Some(text)),
-                    Err(Reply::Error(why)) if why == NO_MEMORY => Err(NoHeadroom),
+                    Err(failed)
+                        if failed.outcome != CommandOutcome::NotDone(Obstacle::Rejected) =>
+                    {
+                        Err(failed)
+                    }
                     // One that holds something else is as good as absent.
                     _ => Ok(None),
                 }

@@ -21,6 +21,7 @@ use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Clock, Dot, Moment, Payload, Stamp, Value, Version};
 use crate::commands::core::across::Steps;
 use crate::commands::core::errors::{NO_SUCH_KEY, SYNTAX, WRONG_TYPE};
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
 use crate::commands::events::Classes;
 use crate::commands::set::{Operation, combine};
@@ -45,7 +46,7 @@ impl Coordinator {
                 args: &task.args,
             })
         {
-            return error.into_reply().into();
+            return error.into();
         }
         let done = match task.spec.steps {
             Steps::Rename => self.rename(&task, false).await,
@@ -94,10 +95,10 @@ impl Coordinator {
         self.remove_read(task, &source, &read).await?;
         self.notify_one(task.db, Classes::GENERIC, "rename_from", &source);
         self.notify_one(task.db, Classes::GENERIC, "rename_to", &target);
-        Ok(Finished {
-            reply: if only_new { Reply::Int(1) } else { Reply::ok() },
-            wrote: put.wrote,
-        })
+        Ok(Finished::done(
+            if only_new { Reply::Int(1) } else { Reply::ok() },
+            put.wrote,
+        ))
     }
 
     /// Copies a key, within a database or to another one.
@@ -158,10 +159,7 @@ impl Coordinator {
         Ok(if done.reply.is_error() {
             done
         } else {
-            Finished {
-                reply: Reply::Int(1),
-                wrote: done.wrote,
-            }
+            Finished::done(Reply::Int(1), done.wrote)
         })
     }
 
@@ -186,10 +184,7 @@ impl Coordinator {
         let removed = removed.map_err(|_| {
             Finished::unknown("the member is in its new set and may still be in the old")
         })?;
-        Ok(Finished {
-            reply: Reply::Int(1),
-            wrote: removed.wrote,
-        })
+        Ok(Finished::done(Reply::Int(1), removed.wrote))
     }
 
     /// SINTERSTORE and kin: what is read at several places is written at one, in place of what is there.
@@ -202,8 +197,7 @@ impl Coordinator {
         let mut rows = self.gather_rows(task, keys.iter()).await?;
         let elements = self.over(&mut rows, task, |view| {
             combine(view, keys, operation, u64::MAX)
-        });
-        let elements = elements.map_err(|error| Finished::reply(error.into_reply()))?;
+        })?;
         let exported_elements = elements.into_iter().map(|element| {
             let image = Image {
                 winner: (Bytes::new(), Deadline::Never),
@@ -261,9 +255,7 @@ impl Coordinator {
         };
         let (target, sources) = split.ok_or_else(|| Finished::not_done("keys were expected"))?;
         let mut rows = self.gather_rows(task, sources.iter().copied()).await?;
-        let members = self
-            .over(&mut rows, task, |view| combine(&call, view))
-            .map_err(refused)?;
+        let members = self.over(&mut rows, task, |view| combine(&call, view))?;
         let exported_elements = members.into_iter().map(|Scored { member, score }| {
             let image = Image {
                 winner: (to_value(score), Deadline::Never),
@@ -289,7 +281,7 @@ impl Coordinator {
             args: &task.args,
         };
         let answer = self.over(&mut rows, task, |view| command(&call, view));
-        Ok(answer.unwrap_or_else(|error| error.into_reply()).into())
+        Ok(answer.into())
     }
 
     fn over<T>(&self, rows: &mut Gathered, task: &Task, read: impl FnOnce(&mut View) -> T) -> T {
@@ -407,7 +399,7 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let operation = bitmap::operation(&call).map_err(refused)?;
+        let operation = bitmap::operation(&call)?;
         let (mut texts, mut growth) = (Vec::new(), HEADROOM.growth());
         for key in call.cursor(3).rest() {
             let read = self.read_image(task, task.db, key).await?;
@@ -435,10 +427,7 @@ impl Coordinator {
         Ok(if done.reply.is_error() {
             done
         } else {
-            Finished {
-                reply: Reply::Int(len as i64),
-                wrote: done.wrote,
-            }
+            Finished::done(Reply::Int(len as i64), done.wrote)
         })
     }
 
@@ -447,9 +436,7 @@ impl Coordinator {
     async fn merge_counts(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
         let keys = task.args.get(1..).unwrap_or_default();
         let mut rows = self.gather_rows(task, keys.iter()).await?;
-        let merged = self
-            .over(&mut rows, task, |view| hyperloglog::merged(keys, view))
-            .map_err(refused)?;
+        let merged = self.over(&mut rows, task, |view| hyperloglog::merged(keys, view))?;
         let done = self
             .step(task, task.db, ".PFMERGE", vec![arg(task, 1), merged])
             .await?;
@@ -463,7 +450,7 @@ impl Coordinator {
             spec: task.spec,
             args: &task.args,
         };
-        let asked = Reading::parse(&call).map_err(refused)?;
+        let asked = Reading::parse(&call)?;
         for (key, _) in asked.each() {
             let Some((group, _)) = asked.group else { break };
             let pending = [
@@ -475,7 +462,12 @@ impl Coordinator {
             ];
             self.plain(task, "XPENDING", pending)
                 .await
-                .map_err(|done| Finished::from(asked.refused(key, done.reply)))?;
+                .map_err(|failed| match failed.outcome {
+                    CommandOutcome::NotDone(Obstacle::NoGroup) => {
+                        Reading::no_group(key, group).into()
+                    }
+                    _ => failed,
+                })?;
         }
         let mut found = Vec::new();
         let mut wrote = None;
@@ -497,14 +489,14 @@ impl Coordinator {
         }
         let before = task.args.iter().take(asked.at + asked.streams).cloned();
         let not_yet = || Reply::NotYet(before.chain(ids).collect());
-        Ok(Finished {
-            reply: if found.is_empty() {
+        Ok(Finished::done(
+            if found.is_empty() {
                 not_yet()
             } else {
                 Reply::Named(found)
             },
             wrote,
-        })
+        ))
     }
 
     async fn read_image(
@@ -677,10 +669,6 @@ fn cell_of(image: &Image) -> Cell {
             payload: Payload::Value(value),
         }
     }))
-}
-
-fn refused(error: CommandError) -> Finished {
-    error.into_reply().into()
 }
 
 fn known(name: &'static str) -> Result<&'static Spec, Finished> {

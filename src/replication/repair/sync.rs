@@ -39,6 +39,17 @@ const fn side_by_side(work: Work) -> usize {
     }
 }
 
+/// Why this node cannot speak for whole regions yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CatchUpError {
+    /// A strict database needs more owners than could be pulled from.
+    #[error("this node has not caught up with the others: too few replicas answered")]
+    FewAnswers,
+    /// The pull did not end in time.
+    #[error("this node has not caught up with the others: there is too much to pull")]
+    TooMuch,
+}
+
 /// What pulling from a peer brought.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulled {
@@ -133,7 +144,7 @@ impl Syncs {
     /// Prepares commands over whole regions. Where this node coordinates but is not authoritative,
     /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes. In a
     /// sloppy quorum any reachable replica will do.
-    pub async fn catch_up(&self, regions: &[Region]) -> Result<(), String> {
+    pub async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
         let term_of = |region| self.terms.authoritative_in(&self.core.view.load(), region);
         let mut lacking = regions.to_vec();
         lacking.retain(|region| term_of(*region).is_none());
@@ -149,7 +160,7 @@ impl Syncs {
     pub async fn claim_and_catch_up(
         &self,
         regions: &[Region],
-    ) -> Result<BTreeMap<Region, Term>, String> {
+    ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
         let (mut whole, mut lacking) = (BTreeMap::new(), Vec::new());
         for region in regions {
             match self.terms.authoritative_in(&self.core.view.load(), *region) {
@@ -174,7 +185,7 @@ impl Syncs {
         claim: impl FnOnce(Vec<Partition>) -> Claiming,
         lacking: &[Region],
         regions: &[Region],
-    ) -> Result<BTreeMap<Partition, GrantedTerm>, String> {
+    ) -> Result<BTreeMap<Partition, GrantedTerm>, CatchUpError> {
         if lacking.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -184,7 +195,6 @@ impl Syncs {
         let partitions: BTreeSet<Partition> =
             lacking.iter().map(|region| region.partition).collect();
         let partitions: Vec<Partition> = partitions.into_iter().collect();
-        let behind = |why: &str| format!("this node has not caught up with the others: {why}");
         let claiming = claim(partitions.clone());
         let pulling = async {
             let holds = claiming.await;
@@ -194,8 +204,8 @@ impl Syncs {
         match self.core.within(None, self.core.timeout * 5, pulling).await {
             Ok((true, holds)) => Ok(holds),
             Ok((false, _)) if !strict => Ok(BTreeMap::new()),
-            Ok((false, _)) => Err(behind("too few replicas answered")),
-            Err(_) => Err(behind("there is too much to pull")),
+            Ok((false, _)) => Err(CatchUpError::FewAnswers),
+            Err(_) => Err(CatchUpError::TooMuch),
         }
     }
 

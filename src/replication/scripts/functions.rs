@@ -14,13 +14,14 @@ use super::transaction;
 use crate::base::glob;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::Db;
+use crate::commands::CommandError;
 use crate::commands::dump::BAD_FOOTER;
 use crate::commands::scripting::functions::{AboutFunctions, Policy};
 use crate::lua::functions::{Function, read_library};
 use crate::lua::{self, Overseer, Program};
 use crate::rdb::DumpPayload;
 use crate::rdb::write::functions_payload;
-use crate::replication::{Coordinator, arguments};
+use crate::replication::{Coordinator, Finished, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The key whose fields are the libraries. No script is called so: those are named by 40 digits.
@@ -145,7 +146,7 @@ fn command(words: &[&[u8]]) -> Arguments {
     arguments(words.iter().map(|word| Bytes::copy_from_slice(word)))
 }
 
-fn load(code: &Bytes) -> Result<Library, String> {
+fn load(code: &Bytes) -> Result<Library, CommandError> {
     let (name, program) = read_library(code)?;
     let functions = lua::load(&program, Arc::new(LoadTimeout(Instant::now() + LOADING)))?;
     Ok(Library {
@@ -189,23 +190,20 @@ impl Libraries {
         coordinator: &Arc<Coordinator>,
         name: &Bytes,
     ) -> Result<ResolvedScript, Reply> {
-        find(&*self.read_libraries(coordinator).await?, name)
+        let known = self.read_libraries(coordinator).await;
+        find(&*known.map_err(|failed| failed.reply)?, name)
             .ok_or_else(|| Reply::error("ERR Function not found"))
     }
 
-    /// The code of all libraries, by name; or why they cannot be read.
-    pub async fn library_codes(
-        &self,
-        coordinator: &Arc<Coordinator>,
-    ) -> Result<Vec<Bytes>, String> {
-        let known = self
-            .read_libraries(coordinator)
-            .await
-            .map_err(|_| "too few nodes answer for the functions")?;
-        Ok(known
-            .values()
-            .map(|library| library.program.text.clone())
-            .collect())
+    /// The code of all libraries, by name; none if too few nodes answer.
+    pub async fn library_codes(&self, coordinator: &Arc<Coordinator>) -> Option<Vec<Bytes>> {
+        let known = self.read_libraries(coordinator).await.ok()?;
+        Some(
+            known
+                .values()
+                .map(|library| library.program.text.clone())
+                .collect(),
+        )
     }
 
     /// Reads them anew in the background if they are old.
@@ -218,15 +216,16 @@ impl Libraries {
         }
     }
 
-    async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Reply> {
+    async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Finished> {
         let (before, changes) = self.known();
-        let fields = match coordinator.own(&[b"HGETALL", KEY]).await {
+        let read = coordinator.own(&[b"HGETALL", KEY]).await;
+        let fields = match read.reply {
             Reply::Map(fields) => fields,
             Reply::Long(long) => match long.whole() {
                 Reply::Map(fields) => fields,
-                failed => return Err(failed),
+                failed => return Err(failed.into()),
             },
-            failed => return Err(failed),
+            _ => return Err(read),
         };
         let mut known = Known::new();
         for field in fields {
@@ -253,7 +252,7 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         asked: AboutFunctions,
-    ) -> Reply {
+    ) -> Finished {
         let _turn = match asked {
             AboutFunctions::Load { .. } | AboutFunctions::Restore { .. } => {
                 Some(self.adding.lock().await)
@@ -269,7 +268,7 @@ impl Libraries {
                 self.load_library(coordinator, &known, &code, replace).await
             }
             AboutFunctions::Delete(name) if !known.contains_key(&name) => {
-                Err(Reply::error("ERR Library not found"))
+                Err(Reply::error("ERR Library not found").into())
             }
             AboutFunctions::Delete(name) => self
                 .change_libraries(coordinator, &[command(&[b"HDEL", KEY, &name])])
@@ -289,7 +288,7 @@ impl Libraries {
                     .await
             }
         };
-        done.unwrap_or_else(|refused| refused)
+        done.map_or_else(|failed| failed, Finished::reply)
     }
 
     async fn load_library(
@@ -298,12 +297,12 @@ impl Libraries {
         known: &Known,
         code: &Bytes,
         replace: bool,
-    ) -> Result<Reply, Reply> {
+    ) -> Result<Reply, Finished> {
         let (name, _) = read_library(code).map_err(Reply::error)?;
         if let Some(there) = known.get(&name).filter(|_| !replace) {
-            return Err(exists(there));
+            return Err(exists(there).into());
         }
-        let library = load(code).map_err(Reply::error)?;
+        let library = load(code)?;
         fits(known, &library)?;
         self.change_libraries(coordinator, &[command(&[b"HSET", KEY, &name, code])])
             .await?;
@@ -315,16 +314,16 @@ impl Libraries {
         &self,
         coordinator: &Arc<Coordinator>,
         commands: &[Arguments],
-    ) -> Result<(), Reply> {
+    ) -> Result<(), Finished> {
         let change = transaction::task(Db::OWN, OWN_QUORUM, &[], commands.iter());
-        let done = Box::pin(coordinator.run(change)).await.reply;
+        let done = Box::pin(coordinator.run(change)).await;
         coordinator.forget_scripts(false).await;
-        match done {
+        match done.reply {
             Reply::Array(replies) => replies
                 .into_iter()
                 .find(Reply::is_error)
-                .map_or(Ok(()), Err),
-            failed => Err(failed),
+                .map_or(Ok(()), |error| Err(Finished::done(error, done.wrote))),
+            _ => Err(done),
         }
     }
 
@@ -363,13 +362,9 @@ impl Libraries {
         mut known: Known,
         payload: &Bytes,
         policy: Policy,
-    ) -> Result<Reply, Reply> {
-        let codes = read_dump(payload).map_err(Reply::error)?;
-        let libraries: Vec<Library> = codes
-            .iter()
-            .map(load)
-            .collect::<Result<_, _>>()
-            .map_err(Reply::error)?;
+    ) -> Result<Reply, Finished> {
+        let codes = read_dump(payload)?;
+        let libraries: Vec<Library> = codes.iter().map(load).collect::<Result<_, _>>()?;
         let mut changes = Vec::new();
         if policy == Policy::Flush {
             known.clear();
@@ -378,7 +373,7 @@ impl Libraries {
         for library in &libraries {
             if policy == Policy::Append && known.contains_key(&library.name) {
                 let name = String::from_utf8_lossy(&library.name);
-                return Err(Reply::error(format!("ERR Library {name} already exists")));
+                return Err(Reply::error(format!("ERR Library {name} already exists")).into());
             }
             known.remove(&library.name);
         }
@@ -433,7 +428,7 @@ fn dump(known: &Known) -> Bytes {
 }
 
 /// The texts in a dump.
-fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, String> {
+fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, CommandError> {
     const CUT: &str = "ERR failed loading the given functions payload";
     let (body, _) = DumpPayload::verify(payload).map_err(|_| BAD_FOOTER)?;
     let mut at = 0;

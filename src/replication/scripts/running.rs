@@ -14,8 +14,11 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::base::id::Region;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::commands::{Answer, CommandError};
 use crate::env::Env;
 use crate::lua::Overseer;
+use crate::model::Fault;
 use crate::replica::Busy;
 use crate::resp::Reply;
 
@@ -117,9 +120,7 @@ impl Running {
         } else {
             "SCRIPT"
         };
-        format!(
-            "BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE."
-        )
+        CommandOutcome::NotDone(Obstacle::Busy).text(kind)
     }
 }
 
@@ -209,10 +210,10 @@ impl Runnings {
     }
 
     /// Waits until no slow script holds a region; what the client is told if that takes too long.
-    pub async fn wait_for(&self, region: Region) -> Result<(), Reply> {
+    pub async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
         while let Some(holding) = self.holding(region) {
             if holding.is_busy() {
-                return Err(Reply::error(holding.busy()));
+                return Err(Fault::Busy(holding.busy()).into());
             }
             sleep(LOOK).await;
         }
@@ -230,7 +231,7 @@ impl Runnings {
     }
 
     /// Ends the script, or function, that keeps others waiting.
-    pub fn kill(&self, function: bool) -> Reply {
+    pub fn kill(&self, function: bool) -> Answer {
         let busy: Vec<Arc<Running>> = self
             .0
             .running
@@ -244,18 +245,15 @@ impl Runnings {
             .find(|one| one.is_function == function)
             .or(busy.first())
         else {
-            return Reply::error(NOT_BUSY);
+            return Err(Obstacle::NotBusy.into());
         };
         if one.wrote.load(Ordering::Relaxed) {
-            return Reply::error(UNKILLABLE);
+            return Err(UNKILLABLE.into());
         }
         if one.is_function != function {
-            return Reply::error(one.busy());
+            return Err(Fault::Busy(one.busy()).into());
         }
         one.killed.store(true, Ordering::Relaxed);
-        Reply::ok()
+        Ok(Reply::ok())
     }
 }
-
-/// There is nothing to be ended.
-pub const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";

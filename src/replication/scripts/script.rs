@@ -9,6 +9,7 @@
 //! A script's keys are not known in advance. So after a failover it waits until the coordinator has pulled the whole
 //! partition, where other commands fetch only their own rows.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,12 +19,13 @@ use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use tokio::time::timeout;
 
-use super::running::{NOT_BUSY, Runnings};
+use super::running::Runnings;
 use crate::base::id::{Db, Region};
 use crate::base::num::parse_i64;
 use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
 use crate::commands::node::pubsub::{Listening, News};
@@ -33,7 +35,7 @@ use crate::commands::scripting::{AboutScripts, NO_SCRIPT, Notice, Script};
 use crate::commands::{Answer, Call, Session};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
-use crate::peer::{Request, Response};
+use crate::peer::Request;
 use crate::replication::{Coordinator, Finished, Task, arguments};
 use crate::resp::Reply;
 
@@ -399,12 +401,13 @@ impl Coordinator {
 
     /// The text of a script that was loaded, or that some node has met.
     async fn text_of(self: &Arc<Self>, sha: &Bytes) -> Reply {
-        match self.own(&[b"GET", sha]).await {
+        match self.own(&[b"GET", sha]).await.reply {
             Reply::Bulk(text) => Reply::Bulk(text),
             nothing => {
                 let answers = self.notice(Notice::Find(sha.clone())).await;
                 answers
                     .into_iter()
+                    .map(|answer| answer.reply)
                     .find(|answer| matches!(answer, Reply::Bulk(_)))
                     .unwrap_or(nothing)
             }
@@ -412,22 +415,20 @@ impl Coordinator {
     }
 
     /// Runs a command on the cluster's own database.
-    pub(in crate::replication) async fn own(self: &Arc<Self>, args: &[&[u8]]) -> Reply {
+    pub(in crate::replication) async fn own(self: &Arc<Self>, args: &[&[u8]]) -> Finished {
         let args = arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)));
         let spec = match crate::commands::resolve(&args) {
             Ok(spec) => spec,
-            Err(error) => return error.into_reply(),
+            Err(error) => return error.into(),
         };
-        Box::pin(self.run(Task::new(spec, args, Db::OWN, OWN_QUORUM)))
-            .await
-            .reply
+        Box::pin(self.run(Task::new(spec, args, Db::OWN, OWN_QUORUM))).await
     }
 
     /// Answers what is asked about scripts.
     pub(in crate::replication) async fn about_scripts(
         self: &Arc<Self>,
         asked: AboutScripts,
-    ) -> Reply {
+    ) -> Finished {
         match asked {
             AboutScripts::Load(text) => self.load_script(text).await,
             AboutScripts::Exist(shas) => {
@@ -438,7 +439,7 @@ impl Coordinator {
                         (here || matches!(self.text_of(sha).await, Reply::Bulk(_))).into(),
                     ));
                 }
-                Reply::Array(known)
+                Reply::Array(known).into()
             }
             AboutScripts::Flush => self.flush_scripts().await,
             AboutScripts::Kill { function } => self.end_script(function).await,
@@ -446,27 +447,25 @@ impl Coordinator {
         }
     }
 
-    async fn load_script(self: &Arc<Self>, text: Bytes) -> Reply {
+    async fn load_script(self: &Arc<Self>, text: Bytes) -> Finished {
         let program = match Program::new(text) {
             Ok(program) => program.owned(),
-            Err(why) => return Reply::error(why),
+            Err(why) => return Reply::error(why).into(),
         };
         if let Err(why) = lua::check(&program) {
-            return Reply::error(why);
+            return Reply::error(why).into();
         }
         let stored = self.own(&[b"SET", &program.sha, &program.text]).await;
-        if stored.is_error() {
+        if stored.reply.is_error() {
             return stored;
         }
-        Reply::Bulk(self.scripts.keep(program).sha.clone())
+        Reply::Bulk(self.scripts.keep(program).sha.clone()).into()
     }
 
-    async fn flush_scripts(self: &Arc<Self>) -> Reply {
+    async fn flush_scripts(self: &Arc<Self>) -> Finished {
         let task = Task::new(&INTERNAL[0], arguments([]), Db::OWN, Quorum::default());
-        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None))
-            .await
-            .reply;
-        let Reply::Array(names) = listed else {
+        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None)).await;
+        let Reply::Array(names) = listed.reply else {
             return listed;
         };
         for name in names {
@@ -475,13 +474,13 @@ impl Coordinator {
                 && name.len() == SHA_DIGITS
             {
                 let removed = self.own(&[b"DEL", &name]).await;
-                if removed.is_error() {
+                if removed.reply.is_error() {
                     return removed;
                 }
             }
         }
         self.forget_scripts(true).await;
-        Reply::ok()
+        Reply::ok().into()
     }
 
     /// Has all nodes forget what they keep of scripts, or look at functions anew.
@@ -496,22 +495,21 @@ impl Coordinator {
     }
 
     /// Does what another node asks about scripts.
-    pub fn heed(&self, notice: &Notice) -> Reply {
+    pub fn heed(&self, notice: &Notice) -> Finished {
         match notice {
             Notice::Find(sha) => {
-                return Reply::bulk_or_nil(
-                    self.scripts.get(sha).map(|program| program.text.clone()),
-                );
+                let text = self.scripts.get(sha).map(|program| program.text.clone());
+                return Reply::bulk_or_nil(text).into();
             }
             Notice::ForgetScripts => self.scripts.clear(),
             Notice::ReadFunctions => self.libraries.expire(),
-            Notice::End { function } => return self.scripts.running.kill(*function),
+            Notice::End { function } => return self.scripts.running.kill(*function).into(),
         }
-        Reply::ok()
+        Reply::ok().into()
     }
 
     /// Tells all nodes that are live; what they answer.
-    async fn notice(self: &Arc<Self>, notice: Notice) -> Vec<Reply> {
+    async fn notice(self: &Arc<Self>, notice: Notice) -> Vec<Finished> {
         let view = self.view.load_full();
         let others = view
             .nodes
@@ -522,15 +520,12 @@ impl Coordinator {
         let answers = join_all(calls)
             .await
             .into_iter()
-            .filter_map(|answer| match answer {
-                Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
-                _ => None,
-            });
+            .filter_map(|answer| Finished::received(answer.ok()?.ok()?, identity));
         answers.collect()
     }
 
     /// Ends the script that keeps others waiting, on whichever node it runs.
-    async fn end_script(self: &Arc<Self>, function: bool) -> Reply {
+    async fn end_script(self: &Arc<Self>, function: bool) -> Finished {
         let here = self.heed(&Notice::End { function });
         if !is_idle(&here) {
             return here;
@@ -544,13 +539,13 @@ impl Coordinator {
 }
 
 /// Whether there was nothing to be ended.
-fn is_idle(reply: &Reply) -> bool {
-    matches!(reply, Reply::Error(text) if *text == NOT_BUSY)
+fn is_idle(finished: &Finished) -> bool {
+    finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 
 /// Whether a script needs more than one region. It has done nothing.
 pub fn wants_more(finished: &Finished) -> bool {
-    matches!(&finished.reply, Reply::Error(text) if *text == single_partition::ELSEWHERE)
+    finished.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
 }
 
 #[cfg(test)]

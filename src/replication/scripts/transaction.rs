@@ -225,17 +225,14 @@ impl Coordinator {
                 report: false,
                 ..quorum
             };
-            match self
-                .run(Task::new(&INTERNAL[1], args, db, quorum))
-                .await
-                .reply
-            {
+            let finished = self.run(Task::new(&INTERNAL[1], args, db, quorum)).await;
+            match finished.reply {
                 Reply::Bulk(seen) => Ok(WatchedKey {
                     db,
                     key: key.clone(),
                     seen,
                 }),
-                error @ Reply::Error(_) => Err(Finished::reply(error)),
+                Reply::Error(_) => Err(finished),
                 _ => Err(Finished::not_done(
                     "the coordinator answered something else",
                 )),

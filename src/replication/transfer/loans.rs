@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::base::id::Region;
 use crate::causality::Text;
-use crate::causality::text::{Loan, TextSource, lay_over};
+use crate::causality::text::{Loan, TextError, TextSource, lay_over};
 
 /// Most loans at once. Each may keep a deleted value on disk.
 const MOST: usize = 4_096;
@@ -91,7 +91,7 @@ impl TextSource for Chain {
         self.len
     }
 
-    fn read(&self, range: Range<usize>) -> Result<Bytes, String> {
+    fn read(&self, range: Range<usize>) -> Result<Bytes, TextError> {
         let ends_before = |(at, piece): &(usize, Bytes)| at + piece.len() <= range.start;
         let pieces = &self.pieces[self.pieces.partition_point(ends_before)..];
         if let Some((at, piece)) = pieces.first().filter(|(at, it)| range.end <= at + it.len()) {

@@ -36,7 +36,7 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::text::load_open;
 use crate::model::{Delta, Fault, KeySet};
-use crate::peer::{Request, Response};
+use crate::peer::{PeerRefusal, Request, Response};
 
 /// For how many timeouts a loan is kept that nobody reads, and for how long while its region is busy.
 const IDLE: (u32, Duration) = (10, Duration::from_secs(600));
@@ -135,7 +135,7 @@ impl Transfers {
             _ => Ok(()),
         };
         if let Err(fault) = lent {
-            return Response::Refused(fault.to_string());
+            return Response::Refused(PeerRefusal::failed(fault));
         }
         if answer.weight() <= self.message_bytes() || !self.lends_to(peer) {
             return answer;
@@ -151,14 +151,14 @@ impl Transfers {
     /// Answers a peer that fetches a range of a loan.
     pub async fn read(&self, number: u64, range: Range<usize>) -> Response {
         let Some(Lent { text, region, .. }) = self.loans.to_read(number) else {
-            return Response::Refused("it is not lent any more".into());
+            return Response::Refused(PeerRefusal::LoanEnded);
         };
         region.inspect(|region| self.core.progress.advance(*region));
         metrics::TRANSFER_BYTES.add(range.len() as u64);
         match blocking(&*self.core.env, move || text.read(range)).await {
             Some(Ok(bytes)) => Response::Bytes(bytes),
-            Some(Err(why)) => Response::Refused(why),
-            None => Response::Refused("stopping".into()),
+            Some(Err(why)) => Response::Refused(PeerRefusal::failed(why)),
+            None => Response::Refused(PeerRefusal::Stopping),
         }
     }
 

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use crate::base::id::Region;
+use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, Call, CommandError, events};
-use crate::model::{Delta, Draft, Fault};
+use crate::model::{Delta, Draft};
 use crate::replica::{Commit, Demand};
 use crate::replication::pubsub::events::Noted;
-use crate::replication::route::TOO_LATE;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
 use crate::replication::{Coordinator, Task, WriteCommand};
@@ -50,9 +50,7 @@ impl Coordinator {
     /// checked the key since.
     fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
-            Some(until_ms) if until_ms < self.env.uptime_ms() => {
-                Err(Fault::Busy(TOO_LATE.into()).into())
-            }
+            Some(until_ms) if until_ms < self.env.uptime_ms() => Err(Obstacle::TooLate.into()),
             _ => Ok(()),
         }
     }

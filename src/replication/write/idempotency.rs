@@ -24,6 +24,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::write_error::WriteError;
 use crate::base::codec::Reader;
 use crate::base::id::{NodeId, Region};
 use crate::cluster::ClusterView;
@@ -159,7 +160,7 @@ impl IdempotentWrites {
         view: &ClusterView,
         region: Region,
         IdempotencyId { number, again }: IdempotencyId,
-    ) -> Result<Option<(NodeId, Reply)>, String> {
+    ) -> Result<Option<(NodeId, Reply)>, WriteError> {
         let mut silent = match self.recall(number) {
             Response::Reply { reply, .. } => return Ok(Some((view.me, reply))),
             Response::NonVoting => 1,
@@ -190,7 +191,7 @@ impl IdempotentWrites {
         }
         // One is the coordinator that fell silent, unless there is only this one.
         if silent > usize::from(view.holders(region).len() > 1) {
-            Err("too few replicas know whether it was done".into())
+            Err(WriteError::FewRecall)
         } else {
             Ok(None)
         }

@@ -20,6 +20,7 @@ mod resolve;
 pub(super) mod strict;
 pub mod term;
 mod unchanged;
+mod write_error;
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -29,6 +30,7 @@ use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use self::fan_out::{FanOut, FanOutResult, Nodes, Under};
 use self::term::GrantedTerm;
+use self::write_error::WriteError;
 use super::load::Entered;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
@@ -44,6 +46,7 @@ use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
+use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::{Call, CommandError};
 use crate::metrics::{self, Acknowledged};
 use crate::model::{Delta, Draft};
@@ -80,6 +83,8 @@ pub(super) struct Writing {
 /// A write that was evaluated and committed here, and is being replicated.
 pub(super) struct Attempt {
     pub reply: Reply,
+    /// Done, unless it was withdrawn and its second evaluation failed.
+    pub outcome: CommandOutcome,
     /// The term under which the delta is sent.
     pub term: Term,
     /// The last dot that it gave.
@@ -161,7 +166,7 @@ impl Coordinator {
                 Started::Later(Box::pin(this.found(writing, reply, term)))
             }
             Ok((reply, None)) => Started::Done(self.finished(&writing, reply, None, [])),
-            Err(error) => Started::Done(error.into_reply().into()),
+            Err(error) => Started::Done(error.into()),
         }
     }
 
@@ -172,7 +177,7 @@ impl Coordinator {
         replica_slots: &ReplicaSlots,
         region: Region,
         need: Need,
-    ) -> Result<(), String> {
+    ) -> Result<(), WriteError> {
         let live = |side| {
             replica_slots
                 .iter()
@@ -180,25 +185,24 @@ impl Coordinator {
                 .count()
         };
         if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
-            return Err("no owner of this key is reachable, and only owners count".into());
+            return Err(WriteError::NoOwner);
         }
         if need.is_met(replica_slots.owners, live) {
             if need.zones > 1 {
                 match need.lacks_zones(view, region, &view.takers(region, replica_slots)) {
-                    Some(zones) => Err(format!("replicas in {zones} reachable")),
+                    Some(zones) => Err(WriteError::FewZones(zones)),
                     None => Ok(()),
                 }
             } else {
                 Ok(())
             }
         } else if live(0) < need.replicas {
-            Err(format!(
-                "{} of {} replicas reachable",
-                live(0),
-                need.replicas
-            ))
+            Err(WriteError::FewReachable {
+                have: live(0),
+                need: need.replicas,
+            })
         } else {
-            Err("too few of the nodes are reachable that are to own this key".into())
+            Err(WriteError::FewPendingOwners)
         }
     }
 
@@ -217,20 +221,17 @@ impl Coordinator {
         match self.update(region, task, change, nobody) {
             Ok((reply, None)) => {
                 self.tell_of(region.db, noted);
-                Started::Done(reported(reply.into()))
+                Started::Done(reported(Finished::done(reply, None)))
             }
             Ok((reply, Some(commit))) => {
                 self.idempotent_writes
                     .note(idempotency::answered(task.idempotency_id, &reply).as_deref());
                 trace::note(Step::Tells(0));
                 self.tell_of(region.db, noted);
-                let finished = reported(Finished {
-                    reply,
-                    wrote: Some((region, commit.last)),
-                });
+                let finished = reported(Finished::done(reply, Some((region, commit.last))));
                 Started::Committed(finished, commit.ticket)
             }
-            Err(error) => Started::Done(error.into_reply().into()),
+            Err(error) => Started::Done(error.into()),
         }
     }
 
@@ -256,7 +257,7 @@ impl Coordinator {
         {
             Ok(Ok(taken)) => taken,
             Ok(Err(why)) => return self.too_few(why),
-            Err(_) => return self.too_few("the other replicas took too long"),
+            Err(_) => return self.too_few(WriteError::SlowTakeover),
         };
         match self.done_before(&writing).await {
             Ok(None) => {}
@@ -278,13 +279,13 @@ impl Coordinator {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
             Ok((reply, None)) => self.found(writing, reply, term).await,
             Err(_) if !is_vetted => self.decide_again(writing).await,
-            Err(error) => error.into_reply().into(),
+            Err(error) => error.into(),
         }
     }
 
     /// The reply to an idempotent write that was done before, after fetching its rows from the node
     /// that remembers it. The write is evaluated only if there is none.
-    async fn done_before(self: &Arc<Self>, writing: &Writing) -> Result<Option<Reply>, String> {
+    async fn done_before(self: &Arc<Self>, writing: &Writing) -> Result<Option<Reply>, WriteError> {
         let Some(id) = writing.task.idempotency_id else {
             return Ok(None);
         };
@@ -304,12 +305,9 @@ impl Coordinator {
             timeout: self.timeout / 4,
             repairs: false,
         };
-        let heard = self
-            .hear_rows(region, &rows, &asking)
-            .await
-            .map_err(|fault| fault.to_string())?;
+        let heard = self.hear_rows(region, &rows, &asking).await?;
         if heard.is_empty() {
-            return Err("who has heard of it does not answer".into());
+            return Err(WriteError::WitnessSilent);
         }
         Ok(Some(reply))
     }
@@ -331,7 +329,7 @@ impl Coordinator {
     }
 
     /// Too few may be seen only because the view is a moment old: then the next one may show more, or another coordinator.
-    async fn await_replica_slots(&self, writing: &Writing) -> Result<(), String> {
+    async fn await_replica_slots(&self, writing: &Writing) -> Result<(), WriteError> {
         let Writing { region, need, .. } = *writing;
         loop {
             let view = self.view.load_full();
@@ -378,7 +376,7 @@ impl Coordinator {
         writing: &Writing,
         deposed: Option<Term>,
         also: &[NodeId],
-    ) -> Result<(Term, Vetted), String> {
+    ) -> Result<(Term, Vetted), WriteError> {
         if let Some(term) = deposed {
             self.terms.adopt(writing.region.partition, term);
         }
@@ -392,14 +390,14 @@ impl Coordinator {
                 term => return term,
             }
         }
-        Err("another node coordinates this key as well".into())
+        Err(WriteError::Rival)
     }
 
     async fn try_to_take_over(
         self: &Arc<Self>,
         writing: &Writing,
         also: &[NodeId],
-    ) -> Result<(Term, Vetted), String> {
+    ) -> Result<(Term, Vetted), WriteError> {
         let region = writing.region;
         let strict = writing.need.strict;
         trace::note(Step::Claims(region.partition));
@@ -410,45 +408,33 @@ impl Coordinator {
             .terms
             .granted_term(region, others, strict)
             .await
-            .ok_or("another node coordinates this key as well")?;
+            .ok_or(WriteError::Rival)?;
         let asking = self.to_hear(&granted_term, others, writing, also);
         if strict && asking.candidates.len() < asking.others {
-            return Err(format!(
-                "{} of {} other replicas granted to coordinate",
-                asking.candidates.len(),
-                others
-            ));
+            return Err(WriteError::FewGrants {
+                have: asking.candidates.len(),
+                need: others,
+            });
         }
         let granted = &granted_term.granted;
         if strict && !self.terms.binds_pending_owners(region.partition, granted) {
-            return Err(
-                "too few of the nodes that are to own this key granted to coordinate".into(),
-            );
+            return Err(WriteError::FewPendingGrants);
         }
         let rows = self.rows_of(region, &writing.task);
-        let (heard, vetted) = self
-            .hear_and_vet(region, &rows, &asking)
-            .await
-            .map_err(|fault| fault.to_string())?;
+        let (heard, vetted) = self.hear_and_vet(region, &rows, &asking).await?;
         if heard.len() >= asking.others {
-            if strict
-                && !self
-                    .remove_deposed(region, &rows)
-                    .await
-                    .map_err(|fault| fault.to_string())?
-            {
-                return Err("too few of the other replicas tell who wrote what is there".into());
+            if strict && !self.remove_deposed(region, &rows).await? {
+                return Err(WriteError::WritersUnknown);
             }
             return Ok((granted_term.term, vetted));
         }
         // Others must be asked to grant it, next time.
         self.terms.let_go(region.partition, granted_term.term);
         if strict {
-            Err(format!(
-                "{} of {} other replicas answered",
-                heard.len(),
-                asking.others
-            ))
+            Err(WriteError::FewAnswers {
+                have: heard.len(),
+                need: asking.others,
+            })
         } else {
             Ok((granted_term.term, Vetted::default()))
         }
@@ -557,6 +543,7 @@ impl Coordinator {
             reply.clone(),
             Some(Attempt {
                 reply,
+                outcome: CommandOutcome::Done,
                 term,
                 last,
                 took_sums,
@@ -645,9 +632,11 @@ impl Coordinator {
                         writing.region,
                         attempt.fan_out.stored(),
                     );
-                    let zones = lacks.map_or(String::new(), |zones| format!(", in {zones},"));
-                    let why =
-                        format!("{have} of {replicas} replicas{zones} acknowledged it in time");
+                    let need = replicas;
+                    let why = match lacks {
+                        Some(zones) => WriteError::FewZoneAcks { have, need, zones },
+                        None => WriteError::FewAcks { have, need },
+                    };
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
@@ -659,6 +648,7 @@ impl Coordinator {
         }
         let Attempt {
             reply,
+            outcome,
             last,
             fan_out,
             ..
@@ -672,7 +662,10 @@ impl Coordinator {
         let stored = fan_out.stored().iter().copied();
         let finished = self.finished(&writing, reply, Some(last), stored);
         self.finish_fan_out(fan_out);
-        finished
+        Finished {
+            outcome,
+            ..finished
+        }
     }
 
     fn note_acknowledged(&self, stored: &[ReplicaSlot]) {
@@ -696,7 +689,12 @@ impl Coordinator {
     /// Replies that the outcome is unknown. The write is still replicated, and is withdrawn if
     /// another coordinator turns out to have written concurrently: otherwise both writes would seem
     /// to have succeeded.
-    fn give_up(self: Arc<Self>, writing: Writing, mut attempt: Attempt, why: String) -> Finished {
+    fn give_up(
+        self: Arc<Self>,
+        writing: Writing,
+        mut attempt: Attempt,
+        why: WriteError,
+    ) -> Finished {
         attempt.fan_out.release_term();
         if writing.abandoned {
             return Finished::unknown(why);
@@ -728,10 +726,7 @@ impl Coordinator {
         let Writing {
             region, task, need, ..
         } = writing;
-        let finished = Finished {
-            reply,
-            wrote: last.map(|last| (*region, last)),
-        };
+        let finished = Finished::done(reply, last.map(|last| (*region, last)));
         if !task.quorum.report {
             return finished;
         }

@@ -23,12 +23,14 @@ use tokio::time::Instant;
 
 use super::fan_out::Under;
 use super::strict::{Gone, Told, remembered};
+use super::write_error::WriteError;
 use super::{Attempt, Replicated, Writing};
 use crate::base::id::{Region, Term};
 use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
 use crate::cluster::view::ReplicaSlots;
 use crate::commands::core::handling::Mark;
+use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
@@ -41,8 +43,6 @@ use crate::resp::Reply;
 
 /// How often a conflict is resolved at most once a write's deadline has passed. Each try is itself a sign of progress.
 const LATE_TRIES: u32 = 3;
-/// Why a conflict was not resolved in time.
-const RIVAL: &str = "another node coordinates this key as well";
 
 /// What to do with an attempt.
 enum Judgement {
@@ -63,17 +63,17 @@ impl Coordinator {
         writing: &Writing,
         attempt: &mut Attempt,
         tried: u32,
-    ) -> Result<(), String> {
+    ) -> Result<(), WriteError> {
         let region = Some(writing.region);
         let has_time = Instant::now() <= writing.deadline
             || tried < LATE_TRIES && self.progress.later(region).is_some();
         if !has_time {
-            return Err(RIVAL.into());
+            return Err(WriteError::Rival);
         }
         trace::note(Step::ResolvesConflict);
         let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
         let resolved = self.progress.patiently(region, writing.deadline, resolving);
-        resolved.await.unwrap_or_else(|_| Err(RIVAL.into()))
+        resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
     /// Turns an attempt that met a later term or a conflict into a fresh one. `tried` says how
@@ -83,7 +83,7 @@ impl Coordinator {
         writing: &Writing,
         attempt: &mut Attempt,
         tried: u32,
-    ) -> Result<(), String> {
+    ) -> Result<(), WriteError> {
         let region = writing.region;
         let deposed = attempt.fan_out.deposed();
         let conflicts = attempt.fan_out.conflicts().to_vec();
@@ -104,8 +104,7 @@ impl Coordinator {
         let replica_slots = self.view.load().replica_slots(region);
         let outcome = self
             .replica
-            .outcome(region, attempt.fan_out.delta(), self.env.now_ms())
-            .map_err(|fault| fault.to_string())?;
+            .outcome(region, attempt.fan_out.delta(), self.env.now_ms())?;
         // A superseded write stands under no term. A write with a sibling keeps its original term,
         // since the sibling may have been acknowledged under a later one.
         let stands = outcome == WriteOutcome::Stands
@@ -127,10 +126,10 @@ impl Coordinator {
                 self.replicated_again(&replica_slots, attempt, under, Some(reply))
             }
             Judgement::Again if Instant::now() > writing.deadline && !writing.abandoned => {
-                return Err(RIVAL.into());
+                return Err(WriteError::Rival);
             }
             Judgement::Again => self.evaluate_again(writing, &replica_slots, attempt, term)?,
-            Judgement::Unknown => return Err("it was replaced before it was acknowledged".into()),
+            Judgement::Unknown => return Err(WriteError::Replaced),
         };
         Ok(())
     }
@@ -427,6 +426,7 @@ impl Coordinator {
         self.doubt_if_deposed(region, term, &mut fan_out);
         Attempt {
             reply: reply.unwrap_or_else(|| former.clone()),
+            outcome: attempt.outcome,
             term,
             last: *last,
             took_sums: *took_sums,
@@ -456,7 +456,7 @@ impl Coordinator {
         replica_slots: &ReplicaSlots,
         attempt: &Attempt,
         term: Term,
-    ) -> Result<Attempt, String> {
+    ) -> Result<Attempt, WriteError> {
         let former = attempt.fan_out.delta();
         let call = Call {
             spec: writing.task.spec,
@@ -480,6 +480,9 @@ impl Coordinator {
             self.replica
                 .update_again(former.region, now, former, change, Some(replicate))
         };
+        let outcome = again
+            .as_ref()
+            .map_or_else(CommandError::outcome, |_| CommandOutcome::Done);
         let (reply, commit) = match again {
             Ok(done) => done,
             // The second evaluation failed; the first attempt is still withdrawn.
@@ -488,8 +491,9 @@ impl Coordinator {
         let again = self
             .attempted(writing.region, replica_slots, term, reply, commit)
             .1;
-        let again = again.ok_or("nothing was left of it to withdraw")?;
+        let again = again.ok_or(WriteError::NothingToWithdraw)?;
         Ok(Attempt {
+            outcome,
             took_sums: attempt.took_sums | again.took_sums,
             ..again
         })
@@ -501,7 +505,7 @@ impl Coordinator {
         replica_slots: &ReplicaSlots,
         term: Term,
         error: CommandError,
-    ) -> Result<(Reply, Option<Replicated>), String> {
+    ) -> Result<(Reply, Option<Replicated>), WriteError> {
         let under = Under {
             term: Some(term),
             stand_ins_look: false,
@@ -517,7 +521,7 @@ impl Coordinator {
             nothing,
             Some(replicate),
         );
-        let ((), commit) = withdrawn.map_err(|fault| fault.to_string())?;
+        let ((), commit) = withdrawn?;
         Ok((error.into_reply(), commit))
     }
 }

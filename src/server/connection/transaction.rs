@@ -388,10 +388,7 @@ impl Connection {
             });
         }
         Some((
-            Finished {
-                reply: Reply::Array(all),
-                wrote: finished.wrote,
-            },
+            Finished::done(Reply::Array(all), finished.wrote),
             ticket,
             running,
         ))
@@ -452,13 +449,7 @@ impl Connection {
                 .ran(spec, Duration::ZERO, finished.reply.is_error())
         });
         let replies = done.into_iter().map(|(_, finished)| finished.reply);
-        (
-            Finished {
-                reply: Reply::array(replies),
-                wrote: self.wrote,
-            },
-            last,
-        )
+        (Finished::done(Reply::array(replies), self.wrote), last)
     }
 
     async fn run_queued(&mut self, node: &Arc<Node>, queued: Queued) -> (Finished, Option<Ticket>) {

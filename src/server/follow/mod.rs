@@ -212,7 +212,7 @@ impl Sender<'_> {
             .libraries
             .library_codes(&self.coordinator)
             .await
-            .map_err(ExportError::Refused)?;
+            .ok_or(ExportError::NoFunctions)?;
         let mut summary = self.while_waiting(export.measure()).await?;
         let preamble = self.preamble(&mut summary);
         summary.bytes += (preamble.len() + size_of_val(&END) + size_of::<u64>()) as u64;
@@ -313,7 +313,7 @@ impl Sender<'_> {
     async fn send_tick(&mut self) -> Result<usize, FollowError> {
         let mut commands = BytesMut::new();
         // If they cannot be read now, the next tick tries again.
-        if let Ok(libraries) = self
+        if let Some(libraries) = self
             .coordinator
             .libraries
             .library_codes(&self.coordinator)

@@ -12,11 +12,11 @@ use self::link::Link;
 pub use self::link::LinkPool;
 use super::Server;
 use super::dispatch::Wrote;
+use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::dump::migrate::Migration;
 use crate::config::Requirement;
 use crate::replication::migrate::Dumped;
 use crate::replication::{Coordinator, Finished, Started, Task};
-use crate::resp::parts::text;
 use crate::resp::{Reply, encode_command};
 
 /// Keys that are in memory at once.
@@ -40,15 +40,12 @@ enum MigrateError {
     )]
     Changing,
     #[error("{0}")]
-    Here(String),
+    Here(String, CommandOutcome),
 }
 
 impl From<Finished> for MigrateError {
     fn from(failed: Finished) -> MigrateError {
-        MigrateError::Here(match &failed.reply {
-            Reply::Error(why) => String::from_utf8_lossy(why).into_owned(),
-            other => text(other),
-        })
+        MigrateError::Here(failed.error_text(), failed.outcome)
     }
 }
 
@@ -82,13 +79,15 @@ impl Server {
             wrote: None,
         };
         Started::Later(coordinator.detached(async move {
-            let reply = transfer
-                .run()
-                .await
-                .unwrap_or_else(|error| Reply::error(error.to_string()));
+            let result = transfer.run().await;
+            let outcome = match result {
+                Err(MigrateError::Here(_, outcome)) => outcome,
+                _ => CommandOutcome::Done,
+            };
             Finished {
-                reply,
+                reply: result.unwrap_or_else(|error| Reply::error(error.to_string())),
                 wrote: transfer.wrote,
+                outcome,
             }
         }))
     }

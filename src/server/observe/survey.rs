@@ -220,6 +220,7 @@ impl Server {
             .map(|member| {
                 let own = said
                     .remove(&text(field(member, "id")))
+                    .map(|own| own.map_err(|why| why.to_string()))
                     .unwrap_or_else(|| Err("it has just come".into()));
                 let own = own.map(|own| match items(&own) {
                     [info, settings, members] => Own::of(info, settings, members),

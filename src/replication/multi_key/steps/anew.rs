@@ -18,25 +18,20 @@ impl Coordinator {
     /// Writes a key as its rows say, unless it is there, or they say that it has ended. Whether it was written.
     ///
     /// # Errors
-    /// Why not, in one line. A part of a collection may be there then.
+    /// The step that failed. A part of a collection may be there then.
     pub async fn write_anew(
         self: &Arc<Self>,
         db: Db,
         rows: Vec<(Bytes, Cell)>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, Finished> {
         let (Some(spec), Some((row, _))) = (internal(b".PUT"), rows.first()) else {
             return Ok(false);
         };
         let key = RowKey::decode(row.clone())
-            .map_err(|error| error.to_string())?
+            .map_err(|error| Reply::error(error.to_string()))?
             .key;
         let task = Task::new(spec, arguments([]), db, Quorum::default());
-        self.put_gathered(&task, &key, Gathered::of(rows))
-            .await
-            .map_err(|failed| match failed.reply {
-                Reply::Error(why) => String::from_utf8_lossy(&why).into_owned(),
-                other => format!("{other:?}"),
-            })
+        self.put_gathered(&task, &key, Gathered::of(rows)).await
     }
 
     async fn put_gathered(

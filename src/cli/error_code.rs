@@ -1,0 +1,64 @@
+//! The code of an error reply: its first word, which Redis and its clients treat as the error's type.
+
+/// The codes that the command line and the import act on, from a node or from a Redis.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ErrorCode {
+    /// The error has no code of its own.
+    Generic,
+    WrongType,
+    NoGroup,
+    BusyGroup,
+    NoScript,
+    InvalidObject,
+    Misconfigured,
+    OutOfMemory,
+    NoPermission,
+    NoAuth,
+    WrongPassword,
+    Other,
+}
+
+impl ErrorCode {
+    /// The code of an error's text, without RESP's leading `-`.
+    pub(super) fn of_text(text: impl AsRef<[u8]>) -> ErrorCode {
+        let mut words = text.as_ref().split(|byte| *byte == b' ');
+        match words.next().unwrap_or_default() {
+            b"ERR" => ErrorCode::Generic,
+            b"WRONGTYPE" => ErrorCode::WrongType,
+            b"NOGROUP" => ErrorCode::NoGroup,
+            b"BUSYGROUP" => ErrorCode::BusyGroup,
+            b"NOSCRIPT" => ErrorCode::NoScript,
+            b"INVALIDOBJ" => ErrorCode::InvalidObject,
+            b"MISCONF" => ErrorCode::Misconfigured,
+            b"OOM" => ErrorCode::OutOfMemory,
+            b"NOPERM" => ErrorCode::NoPermission,
+            b"NOAUTH" => ErrorCode::NoAuth,
+            b"WRONGPASS" => ErrorCode::WrongPassword,
+            _ => ErrorCode::Other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::budget::NO_MEMORY;
+    use crate::commands::core::errors::{NO_AUTH, SYNTAX, WRONG_TYPE};
+    use crate::commands::scripting::NO_SCRIPT;
+
+    #[test]
+    fn the_code_is_the_whole_first_word() {
+        for (text, code) in [
+            (SYNTAX, ErrorCode::Generic),
+            (WRONG_TYPE, ErrorCode::WrongType),
+            (NO_SCRIPT, ErrorCode::NoScript),
+            (NO_MEMORY, ErrorCode::OutOfMemory),
+            (NO_AUTH, ErrorCode::NoAuth),
+            ("NOAUTHORITY here", ErrorCode::Other),
+            ("ERR NOAUTH", ErrorCode::Generic),
+            ("", ErrorCode::Other),
+        ] {
+            assert_eq!(ErrorCode::of_text(text), code, "{text}");
+        }
+    }
+}

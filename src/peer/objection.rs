@@ -1,0 +1,66 @@
+//! Why a node turns a dialler away during the handshake.
+//!
+//! An objection travels as its text. The dialler acts on one of them, and shows the others to the operator.
+
+use super::handshake::VERSION;
+use crate::base::id::NodeId;
+use crate::base::wording::Wording;
+
+const OTHER_CLUSTER: Wording = Wording("cluster id {}: another cluster");
+
+/// Why a link is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each text says what its variant means")]
+pub enum Objection {
+    #[error("protocol version {0} is neither {VERSION} nor next to it")]
+    Version(u16),
+    /// Both sides log this, so it names the node and the versions.
+    #[error(
+        "node {0} runs 0.1.0, which works with no version after 0.2.0: upgrade all nodes to 0.2.0 first, or stop all nodes \
+         and start them on the new version"
+    )]
+    TooOld(String),
+    #[error("this is cluster '{ours}', not '{theirs}'")]
+    ClusterName { ours: String, theirs: String },
+    /// The two belong to different clusters of one name. Holds both ids, in words.
+    #[error("{}", OTHER_CLUSTER.with(.0))]
+    OtherCluster(String),
+    #[error("the two sides do not have the same 'cluster-secret', or one has none")]
+    Secret,
+    #[error("the two sides differ in 'tls-cluster'")]
+    Encryption,
+    #[error("the name {name} is taken by node {by}")]
+    NameTaken { name: String, by: NodeId },
+    /// Any objection but [`Objection::OtherCluster`], as the dialler receives it.
+    #[error("{0}")]
+    Stated(String),
+}
+
+impl Objection {
+    /// Reads an acceptor's text.
+    pub(super) fn of_text(text: String) -> Objection {
+        match OTHER_CLUSTER.detail_of(&text) {
+            Some(ids) => Objection::OtherCluster(ids.to_owned()),
+            None => Objection::Stated(text),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node of 0.2.0 that founded a cluster of its own joins the other one only if it finds these last words.
+    #[test]
+    fn the_released_text_of_another_cluster_is_written_and_read() {
+        let released = "cluster id 01 is not 02: another cluster";
+        let objection = Objection::OtherCluster("01 is not 02".into());
+        assert_eq!(objection.to_string(), released);
+        assert_eq!(Objection::of_text(released.into()), objection);
+        let alike = "the name x: another cluster";
+        assert_eq!(
+            Objection::of_text(alike.into()),
+            Objection::Stated(alike.into())
+        );
+    }
+}

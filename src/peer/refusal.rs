@@ -1,0 +1,157 @@
+//! Why a node refuses a peer's request.
+//!
+//! A refusal travels as its text, which is all that nodes of 0.2.0 read. The texts below write it and read it back.
+
+use std::fmt::Display;
+
+use crate::base::id::{Db, Partition, Region};
+
+/// Why a request was not done.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each text says what its variant means")]
+pub enum PeerRefusal {
+    #[error("stopping")]
+    Stopping,
+    #[error("you were removed from this cluster")]
+    Removed,
+    #[error("it came when nobody waited for it any more")]
+    TooLate,
+    #[error("a script holds these rows")]
+    HeldByScript,
+    #[error("this node does not know the command")]
+    UnknownCommand,
+    #[error("that is no delta")]
+    NoDelta,
+    #[error("too many changes wait here")]
+    TooManyChanges,
+    #[error("too many requests wait here")]
+    TooManyRequests,
+    #[error("that was too long ago")]
+    AnswerForgotten,
+    #[error("forgotten")]
+    TermsForgotten,
+    #[error("not here")]
+    DotMissing,
+    #[error("the place is lost")]
+    PlaceLost,
+    #[error("no users here")]
+    NoUsers,
+    #[error("that is no backup's name")]
+    BadBackupName,
+    #[error("this reply is not kept")]
+    ReplyNotKept,
+    #[error("it is not lent any more")]
+    LoanEnded,
+    #[error("what was lent makes no sense")]
+    BadLoan,
+    #[error("{0} does not exist here")]
+    NoSuchRegion(Region),
+    #[error("this node does not own {0}")]
+    NotOwner(Region),
+    /// The work itself failed, or a node of another version refused. The text is for people only.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl PeerRefusal {
+    const FIXED: [PeerRefusal; 17] = [
+        PeerRefusal::Stopping,
+        PeerRefusal::Removed,
+        PeerRefusal::TooLate,
+        PeerRefusal::HeldByScript,
+        PeerRefusal::UnknownCommand,
+        PeerRefusal::NoDelta,
+        PeerRefusal::TooManyChanges,
+        PeerRefusal::TooManyRequests,
+        PeerRefusal::AnswerForgotten,
+        PeerRefusal::TermsForgotten,
+        PeerRefusal::DotMissing,
+        PeerRefusal::PlaceLost,
+        PeerRefusal::NoUsers,
+        PeerRefusal::BadBackupName,
+        PeerRefusal::ReplyNotKept,
+        PeerRefusal::LoanEnded,
+        PeerRefusal::BadLoan,
+    ];
+
+    /// The refusal of work that ended in `error`.
+    pub fn failed(error: impl Display) -> PeerRefusal {
+        PeerRefusal::Failed(error.to_string())
+    }
+
+    /// The refusal that has this text.
+    pub(super) fn of_text(text: String) -> PeerRefusal {
+        let regions = text.split(' ').filter_map(region_of);
+        let regional =
+            regions.flat_map(|it| [PeerRefusal::NoSuchRegion(it), PeerRefusal::NotOwner(it)]);
+        let known = PeerRefusal::FIXED
+            .into_iter()
+            .chain(regional)
+            .find(|refusal| refusal.to_string() == text);
+        known.unwrap_or(PeerRefusal::Failed(text))
+    }
+}
+
+/// Reads a region as it is displayed.
+fn region_of(word: &str) -> Option<Region> {
+    let (db, partition) = word.strip_prefix("db")?.split_once("/p")?;
+    Some(Region {
+        db: Db(db.parse().ok()?),
+        partition: Partition(partition.parse().ok()?),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+
+    use super::*;
+    use crate::peer::Response;
+
+    #[test]
+    fn the_released_frames_are_written_and_read() {
+        let region = Region {
+            db: Db(3),
+            partition: Partition(17),
+        };
+        let others = [
+            PeerRefusal::NoSuchRegion(region),
+            PeerRefusal::NotOwner(region),
+            PeerRefusal::failed("storage: db3/p17 is stopping"),
+        ];
+        let released = [
+            "stopping",
+            "you were removed from this cluster",
+            "it came when nobody waited for it any more",
+            "a script holds these rows",
+            "this node does not know the command",
+            "that is no delta",
+            "too many changes wait here",
+            "too many requests wait here",
+            "that was too long ago",
+            "forgotten",
+            "not here",
+            "the place is lost",
+            "no users here",
+            "that is no backup's name",
+            "this reply is not kept",
+            "it is not lent any more",
+            "what was lent makes no sense",
+            "db3/p17 does not exist here",
+            "this node does not own db3/p17",
+            "storage: db3/p17 is stopping",
+        ];
+        let all: Vec<PeerRefusal> = PeerRefusal::FIXED.into_iter().chain(others).collect();
+        assert_eq!(all.len(), released.len());
+        for (refusal, text) in all.into_iter().zip(released) {
+            let mut frame = BytesMut::new();
+            Response::Refused(refusal.clone()).put(&mut frame);
+            assert_eq!(frame, [&[5, text.len() as u8], text.as_bytes()].concat());
+            let read = Response::read(frame.freeze());
+            assert!(
+                matches!(read, Ok(Response::Refused(it)) if it == refusal),
+                "{text}"
+            );
+        }
+    }
+}

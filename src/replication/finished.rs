@@ -1,0 +1,186 @@
+//! The result of a command: its reply with its outcome, and how both travel from the coordinator to the client's node.
+
+use std::fmt::Display;
+
+use crate::base::headroom::NoHeadroom;
+use crate::base::id::{NodeId, Region};
+use crate::causality::Dot;
+use crate::cluster::{ClusterView, OUTCOMES};
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
+use crate::commands::{Answer, CommandError};
+use crate::peer::Response;
+use crate::resp::Reply;
+
+/// The result of a command.
+#[derive(Debug, Clone)]
+pub struct Finished {
+    /// For the client.
+    pub reply: Reply,
+    /// Where it wrote, and the last dot it gave: for WAIT.
+    pub wrote: Option<(Region, Dot)>,
+    /// Whether it was done: for every decision to repeat or undo it.
+    pub outcome: CommandOutcome,
+}
+
+impl Finished {
+    /// A command that ran to its end, whatever it replies.
+    pub fn done(reply: Reply, wrote: Option<(Region, Dot)>) -> Finished {
+        Finished {
+            reply,
+            wrote,
+            outcome: CommandOutcome::Done,
+        }
+    }
+
+    /// A command that wrote nothing. An error rejects it.
+    pub fn reply(reply: Reply) -> Finished {
+        let outcome = if reply.is_error() {
+            CommandOutcome::NotDone(Obstacle::Rejected)
+        } else {
+            CommandOutcome::Done
+        };
+        Finished {
+            reply,
+            wrote: None,
+            outcome,
+        }
+    }
+
+    /// The error of an outcome, with `detail` if its text has a place for one.
+    pub(super) fn failed(outcome: CommandOutcome, detail: impl Display) -> Finished {
+        Finished {
+            reply: Reply::error(outcome.text(detail)),
+            wrote: None,
+            outcome,
+        }
+    }
+
+    /// Nothing was done for want of replicas, and why: trying again is safe.
+    pub fn not_done(why: impl Display) -> Finished {
+        Finished::failed(CommandOutcome::NotDone(Obstacle::NoReplicas), why)
+    }
+
+    /// It may have been done, or may yet be, and why that is not known.
+    pub fn unknown(why: impl Display) -> Finished {
+        Finished::failed(CommandOutcome::Unknown(Uncertainty::Unconfirmed), why)
+    }
+
+    /// Whether nothing was done for want of replicas.
+    pub fn lacked_replicas(&self) -> bool {
+        self.outcome == CommandOutcome::NotDone(Obstacle::NoReplicas)
+    }
+
+    /// The reply of a failed command, to be shown inside another error.
+    pub fn error_text(&self) -> String {
+        match &self.reply {
+            Reply::Error(text) => String::from_utf8_lossy(text).into_owned(),
+            other => format!("{other:?}"),
+        }
+    }
+
+    /// The answer to a peer: with the outcome if the peer can read it.
+    pub fn into_response(self, view: &ClusterView, peer: NodeId) -> Response {
+        let Finished {
+            reply,
+            wrote,
+            outcome,
+        } = self;
+        if view.can(peer, OUTCOMES) {
+            Response::Finished {
+                reply,
+                wrote,
+                outcome,
+            }
+        } else {
+            Response::Reply { reply, wrote }
+        }
+    }
+
+    /// Reads what [`Finished::into_response`] made, here or in 0.2.0; none for any other response. `unfold` takes the
+    /// client's reply out of what the peer sent.
+    pub(super) fn received(
+        response: Response,
+        unfold: impl FnOnce(Reply) -> Reply,
+    ) -> Option<Finished> {
+        let (reply, wrote, outcome) = match response {
+            Response::Finished {
+                reply,
+                wrote,
+                outcome,
+            } => (unfold(reply), wrote, Some(outcome)),
+            Response::Reply { reply, wrote } => (unfold(reply), wrote, None),
+            _ => return None,
+        };
+        Some(Finished {
+            outcome: outcome.unwrap_or_else(|| CommandOutcome::of_released(&reply)),
+            reply,
+            wrote,
+        })
+    }
+}
+
+impl From<Reply> for Finished {
+    fn from(reply: Reply) -> Finished {
+        Finished::reply(reply)
+    }
+}
+
+impl From<CommandError> for Finished {
+    fn from(error: CommandError) -> Finished {
+        Finished {
+            outcome: error.outcome(),
+            reply: error.into_reply(),
+            wrote: None,
+        }
+    }
+}
+
+impl From<Answer> for Finished {
+    fn from(answer: Answer) -> Finished {
+        answer.map_or_else(Finished::from, Finished::reply)
+    }
+}
+
+impl From<NoHeadroom> for Finished {
+    fn from(refused: NoHeadroom) -> Finished {
+        CommandError::from(refused).into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::identity;
+
+    use bytes::BytesMut;
+
+    use super::*;
+
+    #[test]
+    fn the_text_decides_only_where_the_peer_sent_no_outcome() {
+        let outcome_of = |response: Response| {
+            let mut frame = BytesMut::new();
+            response.put(&mut frame);
+            let read = Response::read(frame.freeze()).unwrap();
+            Finished::received(read, identity).unwrap().outcome
+        };
+        let Finished {
+            reply,
+            wrote,
+            outcome,
+        } = Finished::not_done("1 of 2 replicas reachable");
+        let released = Response::Reply {
+            reply: reply.clone(),
+            wrote,
+        };
+        assert_eq!(outcome_of(released), outcome);
+        let outcome = CommandOutcome::Done;
+        assert_eq!(
+            outcome_of(Response::Finished {
+                reply,
+                wrote,
+                outcome
+            }),
+            outcome
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Why a command over whole databases fails: a scan, a count or a clear.
+
+use crate::base::id::{NodeId, Region};
+use crate::model::Fault;
+use crate::peer::PeerRefusal;
+use crate::replication::repair::sync::CatchUpError;
+use crate::storage::StoreError;
+
+/// The texts are for the client.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each text says what its variant means")]
+pub enum SweepError {
+    #[error("a partition has no reachable replica")]
+    NoReplica,
+    #[error("node {0} did not answer a scan")]
+    ScanUnanswered(NodeId),
+    #[error("a node did not answer")]
+    CountUnanswered,
+    #[error("node {0} did not answer: some keys may be left")]
+    ClearUnanswered(NodeId),
+    #[error("another node coordinates these keys as well")]
+    Rival,
+    #[error("{have} of {need} replicas cleared {region} in time")]
+    FewCleared {
+        have: usize,
+        need: usize,
+        region: Region,
+    },
+    #[error("this node is stopping")]
+    Stopping,
+    #[error(transparent)]
+    Refused(PeerRefusal),
+    #[error(transparent)]
+    CatchUp(#[from] CatchUpError),
+    #[error(transparent)]
+    Fault(#[from] Fault),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}

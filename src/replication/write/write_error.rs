@@ -1,0 +1,53 @@
+//! Why a write does not reach its quorum.
+//!
+//! The place decides the outcome, not the error: before the write is evaluated it is not done, and afterwards it is unknown.
+
+use crate::model::Fault;
+use crate::replication::quorum::ZoneCount;
+
+/// The texts are for the client.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::replication) enum WriteError {
+    #[error("no owner of this key is reachable, and only owners count")]
+    NoOwner,
+    #[error("{have} of {need} replicas reachable")]
+    FewReachable { have: usize, need: usize },
+    #[error("replicas in {0} reachable")]
+    FewZones(ZoneCount),
+    #[error("too few of the nodes are reachable that are to own this key")]
+    FewPendingOwners,
+
+    #[error("another node coordinates this key as well")]
+    Rival,
+    #[error("{have} of {need} other replicas granted to coordinate")]
+    FewGrants { have: usize, need: usize },
+    #[error("too few of the nodes that are to own this key granted to coordinate")]
+    FewPendingGrants,
+    #[error("{have} of {need} other replicas answered")]
+    FewAnswers { have: usize, need: usize },
+    #[error("too few of the other replicas tell who wrote what is there")]
+    WritersUnknown,
+    #[error("the other replicas took too long")]
+    SlowTakeover,
+
+    #[error("too few replicas know whether it was done")]
+    FewRecall,
+    #[error("who has heard of it does not answer")]
+    WitnessSilent,
+
+    #[error("{have} of {need} replicas acknowledged it in time")]
+    FewAcks { have: usize, need: usize },
+    #[error("{have} of {need} replicas, in {zones}, acknowledged it in time")]
+    FewZoneAcks {
+        have: usize,
+        need: usize,
+        zones: ZoneCount,
+    },
+    #[error("it was replaced before it was acknowledged")]
+    Replaced,
+    #[error("nothing was left of it to withdraw")]
+    NothingToWithdraw,
+
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}

@@ -1,0 +1,101 @@
+//! What became of a command reaches the node that forwarded it, and is not read from its reply.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redynamo::base::id::{Db, NodeId};
+use redynamo::cluster::{FEATURES, Member, OUTCOMES};
+use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo::commands::core::session::Quorum;
+use redynamo::lua::Program;
+use redynamo::peer::{Request, Response};
+use redynamo::replication::scripts::script;
+use redynamo::resp::Reply;
+use redynamo::sim::world::Crash;
+use tokio::time::sleep;
+
+use super::scenarios::{config, coordinated_by, send, started};
+use super::simulate;
+
+/// An idempotent write is sent again when its coordinator is silent, and the script's error claims that it is.
+#[test]
+fn a_scripts_own_error_is_not_taken_for_a_silent_coordinator() {
+    const OWN: &str = "UNKNOWN it may or may not have been done: the coordinator did not answer";
+    simulate(async {
+        let world = started(config(3, 3, 8), 1).await;
+        let keys = [coordinated_by(&world, 2).next().unwrap().into()];
+        let text = "redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])";
+        let program = Arc::new(Program::new(text.into()).unwrap()).into();
+        let quorum = Quorum {
+            insists: true,
+            ..Quorum::default()
+        };
+        let given = (&keys[..], &[OWN.into()][..]);
+        let task = script::task(Db(0), quorum, &program, false, None, &keys[0], given);
+        let finished = world.node(0).unwrap().0.coordinator.run(task).await;
+        assert_eq!(finished.reply, Reply::error(OWN));
+        assert_eq!(finished.outcome, CommandOutcome::Done);
+        assert!(finished.wrote.is_some(), "WAIT must know of the write");
+        world.end();
+    });
+}
+
+#[test]
+fn sort_fails_when_a_weight_cannot_be_read_and_skips_one_of_another_type() {
+    simulate(async {
+        let world = started(config(3, 1, 8), 1).await;
+        let mut here = coordinated_by(&world, 0);
+        let (list, set) = (here.next().unwrap(), here.next().unwrap());
+        let far = coordinated_by(&world, 2).next().unwrap();
+        send(&world, 0, &format!("RPUSH {list} {far} {set}")).await;
+        send(&world, 0, &format!("SET {far} 1")).await;
+        send(&world, 0, &format!("SADD {set} x")).await;
+        let sort = format!("DYNAMO.WITH STRICT SORT {list} BY *");
+        let sorted = Reply::array([set, far].map(Reply::bulk));
+        assert_eq!(send(&world, 0, &sort).await, sorted);
+        world.crash(2, Crash::Kill);
+        sleep(Duration::from_secs(10)).await;
+        let reply = send(&world, 0, &sort).await;
+        assert!(
+            matches!(&reply, Reply::Error(text) if text.starts_with(b"NOREPLICAS not done")),
+            "{reply:?}"
+        );
+        world.end();
+    });
+}
+
+#[test]
+fn only_a_peer_that_announces_outcomes_is_sent_one() {
+    simulate(async {
+        let world = started(config(3, 3, 8), 1).await;
+        let node = world.node(0).unwrap().0;
+        let key = coordinated_by(&world, 0).next().unwrap();
+        let released = Member {
+            id: NodeId(77),
+            name: "released".into(),
+            features: FEATURES & !OUTCOMES,
+            ..node.member().unwrap()
+        };
+        let execute = || Request::Execute {
+            hops: 2,
+            db: Db(0),
+            quorum: Quorum::default(),
+            args: vec!["XPENDING".into(), key.clone().into(), "group".into()],
+            idempotency_id: None,
+            until_ms: None,
+        };
+        let no_group = CommandOutcome::NotDone(Obstacle::NoGroup);
+        let typed = node.answer(world.id(1), execute()).await;
+        assert!(
+            matches!(typed, Response::Finished { outcome, .. } if outcome == no_group),
+            "{typed:?}"
+        );
+        node.members.admit(released, true).await.unwrap();
+        let plain = node.answer(NodeId(77), execute()).await;
+        assert!(
+            matches!(&plain, Response::Reply { reply, .. } if CommandOutcome::of_released(reply) == no_group),
+            "{plain:?}"
+        );
+        world.end();
+    });
+}

@@ -1,0 +1,242 @@
+//! Errors and outcomes are types, and nothing decides by the text of a message.
+
+use super::source::{Source, Token, check, is_in_identifier};
+
+/// The modules whose errors are enums.
+const TYPED: &[&str] = &["replication", "node", "peer"];
+
+/// The files that turn a text from another process back into a type, each by the table that also writes it.
+const BOUNDARIES: &[&str] = &[
+    "src/base/wording.rs",
+    "src/cli/error_code.rs",
+    "src/commands/core/known_error.rs",
+    "src/commands/core/outcome.rs",
+    "src/peer/objection.rs",
+    "src/peer/refusal.rs",
+];
+
+/// The function that reads an outcome from a reply, and its one caller: the receiver of a reply from a node of 0.2.0.
+const FALLBACK: (&str, &str) = ("of_released", "src/replication/finished.rs");
+
+/// What the code calls a message. So it does whatever a pattern `Reply::Error(name)` binds.
+const MESSAGES: &[&str] = &[
+    "error",
+    "error_text",
+    "failure",
+    "fault",
+    "reason",
+    "refusal",
+    "refused",
+    "why",
+];
+
+/// Methods that search a text.
+const SEARCHES: &[&str] = &[
+    "starts_with",
+    "ends_with",
+    "contains",
+    "find",
+    "split",
+    "split_once",
+    "strip_prefix",
+    "strip_suffix",
+];
+
+/// The tokens of the code that ships. The simulator's clients read replies as real ones do.
+fn product(source: &Source) -> Vec<Token<'_>> {
+    if source.is_test() || source.room() == Some("sim") || source.path.ends_with("/fuzz.rs") {
+        return Vec::new();
+    }
+    let last = source.code().last().map_or(0, |(line, _)| line);
+    let mut tokens = source.code_tokens();
+    tokens.retain(|token| token.line <= last);
+    tokens
+}
+
+/// `Result`s whose error is a text.
+fn text_errors(source: &Source) -> Vec<String> {
+    if !source.room().is_some_and(|room| TYPED.contains(&room)) {
+        return Vec::new();
+    }
+    let tokens = product(source);
+    let mut found = Vec::new();
+    for at in (0..tokens.len()).filter(|at| reads(&tokens[*at..], &["Result", "<"])) {
+        let (mut depth, mut error) = (0, Vec::new());
+        for pair in tokens[at..].windows(2) {
+            match (pair[0].text, pair[1].text) {
+                ("-", ">") => {}
+                (_, "<" | "(" | "[") => depth += 1,
+                (_, ">" | ")" | "]") => depth -= 1,
+                _ => {}
+            }
+            if depth == 0 {
+                break;
+            } else if depth == 1 && pair[1].text == "," && error.is_empty() || !error.is_empty() {
+                error.push(pair[1].text);
+            }
+        }
+        if error.iter().any(|word| matches!(*word, "String" | "str")) {
+            found.push(source.report(tokens[at].line, "the error is a text: use an enum"));
+        }
+    }
+    found
+}
+
+fn reads(tokens: &[Token], words: &[&str]) -> bool {
+    tokens
+        .iter()
+        .map(|token| token.text)
+        .take(words.len())
+        .eq(words.iter().copied())
+}
+
+/// The expression that ends with `tokens`: its names, calls and their arguments.
+fn operand<'t, 'a>(tokens: &'t [Token<'a>]) -> &'t [Token<'a>] {
+    let mut depth = 0;
+    let is_before = |token: &Token| {
+        match token.text {
+            ")" | "]" => depth += 1,
+            "(" | "[" if depth > 0 => depth -= 1,
+            "if" | "match" | "return" | "while" if depth == 0 => return true,
+            text => {
+                return depth == 0
+                    && !matches!(text, "." | "::" | "?")
+                    && !text.starts_with(is_in_identifier);
+            }
+        }
+        false
+    };
+    &tokens[tokens.iter().rposition(is_before).map_or(0, |at| at + 1)..]
+}
+
+/// Whether the expression that begins with `tokens` is a literal text or a constant.
+fn is_text(tokens: &[Token]) -> bool {
+    let is_constant = |word: &str| {
+        word.len() > 1 && word.starts_with(char::is_uppercase) && word == word.to_uppercase()
+    };
+    let mut path = tokens.iter().map(|token| token.text).take_while(|word| {
+        matches!(*word, "::" | "*" | "&") || word.starts_with(|c| c == '"' || is_in_identifier(c))
+    });
+    path.any(|word| word.starts_with('"') || is_constant(word))
+}
+
+/// Searches in a message, and comparisons of one with a text.
+fn decisions_by_text(source: &Source) -> Vec<String> {
+    if BOUNDARIES.contains(&source.path.as_str()) {
+        return Vec::new();
+    }
+    let tokens = product(source);
+    let mut bound = Vec::new();
+    let mut found = Vec::new();
+    for (at, token) in tokens.iter().enumerate() {
+        let rest = &tokens[at..];
+        let next = rest.get(1).map_or("", |token| token.text);
+        if token.text == "fn" {
+            bound.clear();
+        } else if reads(rest, &["Reply", "::", "Error", "("]) {
+            bound.extend(rest.get(4).map(|name| name.text));
+        }
+        let is_message = || {
+            let words = || {
+                operand(&tokens[..at])
+                    .iter()
+                    .map(|token| token.text.trim_matches('"'))
+            };
+            words().any(|word| MESSAGES.contains(&word) || bound.contains(&word))
+                && words().all(|word| word != "kind")
+        };
+        let compares = matches!(token.text, "=" | "!") && next == "=";
+        let decides = if compares {
+            reads(&rest[2..], &["Reply", "::", "error"]) || is_text(&rest[2..]) && is_message()
+        } else if token.text == "." {
+            // With a closure it is an iterator's method.
+            let searches = SEARCHES.contains(&next) && !reads(&rest[2..], &["(", "|"]);
+            next == "detail_of" || searches && is_message()
+        } else {
+            token.text == FALLBACK.0 && source.path != FALLBACK.1
+        };
+        if decides {
+            found.push(source.report(
+                token.line,
+                "a decision by the text of a message: use its type",
+            ));
+        }
+    }
+    found
+}
+
+#[test]
+fn errors_between_nodes_are_enums() {
+    check(text_errors);
+}
+
+#[test]
+fn nothing_decides_by_the_text_of_a_message() {
+    check(decisions_by_text);
+}
+
+#[test]
+fn planted_text_errors_are_found() {
+    for (path, text, violations) in [
+        ("src/node/a.rs", "fn f() -> Result<(), String> {}", 1),
+        (
+            "src/peer/a.rs",
+            "fn f() -> Result<\nMap<A, (B, C)>,\n&'static str,\n> {}",
+            1,
+        ),
+        (
+            "src/replication/a.rs",
+            "type A = Box<Result<fn() -> B, Option<String>>>;",
+            1,
+        ),
+        (
+            "src/node/a.rs",
+            "fn f(a: Result<Map<A, String>, E>, b: String) {}",
+            0,
+        ),
+        ("src/node/a.rs", "fn f() -> io::Result<String> {}", 0),
+        ("src/config/a.rs", "fn f() -> Result<(), String> {}", 0),
+    ] {
+        assert_eq!(
+            text_errors(&Source::new(path, text)).len(),
+            violations,
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn planted_decisions_by_text_are_found() {
+    for (text, violations) in [
+        (
+            "matches!(a, Reply::Error(text) if text.starts_with(B.as_bytes()))",
+            1,
+        ),
+        (
+            "matches!(a, Reply::Error(text) if *text == script::ELSEWHERE)",
+            1,
+        ),
+        ("if why == TOO_LATE {}", 1),
+        ("if error != \"syntax error\" {}", 1),
+        ("if reply == Reply::error(A) {}", 1),
+        ("if !error\n.to_string()\n.contains(\"on its way\") {}", 1),
+        ("text(field(&row, \"error\")).contains(\"no backup\")", 1),
+        ("match error.to_string().split(' ').next() {}", 1),
+        ("CommandOutcome::of_released(&reply)", 1),
+        ("A.detail_of(text)", 1),
+        (
+            "fn f() { let Reply::Error(text) = a; } fn g() { text.contains('/') }",
+            0,
+        ),
+        ("if error.kind() == DISMISSED {}", 0),
+        ("if failure != Some(KnownError::NoBackup) {}", 0),
+        ("rows.map(error).find(|it| it.is_some())", 0),
+        ("f(why, owners.contains(&node))", 0),
+        ("#[cfg(test)]\nfn f() { why.contains(\"a\") }", 0),
+    ] {
+        let found = decisions_by_text(&Source::new("src/server/a.rs", text));
+        assert_eq!(found.len(), violations, "{text}");
+    }
+    let boundary = Source::new(BOUNDARIES[0], "why.contains(\"a\")");
+    assert!(decisions_by_text(&boundary).is_empty());
+}
