@@ -222,6 +222,15 @@ impl Backups {
     where
         F: Future<Output = Result<(), BackupError>> + Send,
     {
+        self.note_begun(name, stage)?;
+        let this = self.clone();
+        self.core.env.spawn(Box::pin(async move {
+            this.note_ended(work(this.clone()).await);
+        }));
+        Ok(())
+    }
+
+    fn note_begun(&self, name: &str, stage: BackupStage) -> Result<(), BackupError> {
         let mut status = self.backup.lock();
         if status.is_running() {
             return Err(BackupError::Busy {
@@ -235,24 +244,24 @@ impl Backups {
             began_ms: self.core.env.now_ms(),
             ..BackupStatus::default()
         };
-        let this = self.clone();
-        self.core.env.spawn(Box::pin(async move {
-            let done = work(this.clone()).await;
-            let mut status = this.backup.lock();
-            status.ended_ms = this.core.env.now_ms().max(1);
-            if stage == BackupStage::Writing {
-                this.note_backup(done.is_ok().then_some(status.began_ms));
-            }
-            match done {
-                Ok(()) if stage == BackupStage::Writing => status.stage = BackupStage::Written,
-                Ok(()) => status.stage = BackupStage::Restored,
-                Err(error) => {
-                    tracing::warn!(backup = status.name, %error, "a backup ended early");
-                    status.error = Some(error.to_string());
-                }
-            }
-        }));
         Ok(())
+    }
+
+    fn note_ended(&self, done: Result<(), BackupError>) {
+        let mut status = self.backup.lock();
+        status.ended_ms = self.core.env.now_ms().max(1);
+        let was_writing = status.stage == BackupStage::Writing;
+        if was_writing {
+            self.note_backup(done.is_ok().then_some(status.began_ms));
+        }
+        match done {
+            Ok(()) if was_writing => status.stage = BackupStage::Written,
+            Ok(()) => status.stage = BackupStage::Restored,
+            Err(error) => {
+                tracing::warn!(backup = status.name, %error, "a backup ended early");
+                status.error = Some(error.to_string());
+            }
+        }
     }
 
     /// Runs blocking disk work on another thread.

@@ -47,12 +47,9 @@ impl Backups {
                 .iter()
                 .filter_map(|file| BackupReader::open(file).ok());
             if let Some(why) = readers.find_map(|reader| self.would_stay_deleted(reader)) {
-                let refused = why(name.clone());
-                self.begin(
-                    &name,
-                    BackupStage::Reading,
-                    move |_| async move { Err(refused) },
-                )?;
+                // Ended before the reply leaves, so that the client can try another way at once.
+                self.note_begun(&name, BackupStage::Reading)?;
+                self.note_ended(Err(why(name.clone())));
                 return Err(why(name));
             }
         }
