@@ -96,7 +96,7 @@ def run_test(options, name, server):
     environment = os.environ | {f"REDYNAMO_IMPORT_{name}": value for name, value in settings.items()}
     environment["REDYNAMO"] = os.path.abspath(options.binary)
     tests = [os.path.abspath(options.tests)] if options.tests else "cargo test --release --test cluster --".split()
-    subprocess.run([*tests, name, "--nocapture"], check=True, cwd=ROOT, env=environment)
+    subprocess.run([*tests, name, "--include-ignored", "--nocapture"], check=True, cwd=ROOT, env=environment)
 
 
 def exact(options):

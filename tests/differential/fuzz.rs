@@ -1,7 +1,7 @@
 //! Sequences of calls as the tables' syntax allows them, sent to Redis and to the program; the same bytes come back.
 //!
 //! ```text
-//! REDYNAMO_FUZZ=5000000 cargo test --test differential whatever -- --nocapture
+//! REDYNAMO_FUZZ=5000000 cargo test --test differential whatever -- --ignored --nocapture
 //! ```
 //!
 //! What is answered otherwise is reduced to the fewest calls that show it. A sequence follows from its number, which a
