@@ -388,42 +388,6 @@ fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted
     );
 }
 
-#[test]
-#[ignore = "needs root, to mount a small disk"]
-fn three_full_disks_take_writes_again_after_some_was_deleted() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut disks = Vec::new();
-    for name in ["node-1", "node-2", "node-3"] {
-        let disk = SmallDisk::mount(&dir.path().join(name), disk_mb());
-        disks.push(disk);
-    }
-    let cluster = Cluster::placed(3, &[], |node| {
-        node.dir = dir.path().join(&node.name).join("data")
-    });
-    let mut wire = cluster.nodes[0].wire();
-    for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
-        let written = write_until_full(&mut wire, 7 + round as u64);
-        assert!(written > 100 * disk_mb(), "{written} keys of 4 KB");
-        make_room(&mut wire, delete, written / 4);
-        let began = Instant::now();
-        wait_until("all nodes take writes again", || {
-            cluster.nodes.iter().all(|node| takes_writes(node.port))
-        });
-        println!(
-            "after {delete} of {written} keys: {:.1} s",
-            began.elapsed().as_secs_f64()
-        );
-        if delete == "DEL" {
-            (written / 4..written).for_each(|key| {
-                assert_eq!(
-                    wire.call(&["STRLEN", &format!("key:{key}")]),
-                    Value::Int(4000)
-                )
-            });
-        }
-    }
-}
-
 /// Bytes of all files below a directory.
 fn size_of(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -440,13 +404,12 @@ fn what_was_deleted_is_gone_from_the_disk_within_a_minute_or_two_though_nobody_w
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "single", &[]);
     let mut wire = node.serve().wire();
-    let value = vec![7; 1 << 20];
+    let mut rng = redynamo::base::rng::Rng::new(7);
+    // Random, so that compression does not shrink it.
+    let value: Vec<u8> = (0..1 << 17)
+        .flat_map(|_| rng.next_u64().to_be_bytes())
+        .collect();
     for key in 0..200 {
-        let value: Vec<u8> = value
-            .iter()
-            .zip(0u32..)
-            .map(|(_, n)| (n.wrapping_mul(2_654_435_761 + key) >> 13) as u8)
-            .collect();
         assert_eq!(
             wire.call(&[b"SET".as_slice(), format!("key:{key}").as_bytes(), &value]),
             Value::from("OK")
@@ -642,6 +605,46 @@ fn full_disk_among_three(words: &[&str], says: &str) {
                 Value::Int(200),
                 "load:{name}:{n} was acknowledged: {good}"
             );
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long: fills three disks twice; needs root, to mount a small disk"]
+    fn three_full_disks_take_writes_again_after_some_was_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut disks = Vec::new();
+        for name in ["node-1", "node-2", "node-3"] {
+            let disk = SmallDisk::mount(&dir.path().join(name), disk_mb());
+            disks.push(disk);
+        }
+        let cluster = Cluster::placed(3, &[], |node| {
+            node.dir = dir.path().join(&node.name).join("data")
+        });
+        let mut wire = cluster.nodes[0].wire();
+        for (round, delete) in ["FLUSHALL", "DEL"].into_iter().enumerate() {
+            let written = write_until_full(&mut wire, 7 + round as u64);
+            assert!(written > 100 * disk_mb(), "{written} keys of 4 KB");
+            make_room(&mut wire, delete, written / 4);
+            let began = Instant::now();
+            wait_until("all nodes take writes again", || {
+                cluster.nodes.iter().all(|node| takes_writes(node.port))
+            });
+            println!(
+                "after {delete} of {written} keys: {:.1} s",
+                began.elapsed().as_secs_f64()
+            );
+            if delete == "DEL" {
+                (written / 4..written).for_each(|key| {
+                    assert_eq!(
+                        wire.call(&["STRLEN", &format!("key:{key}")]),
+                        Value::Int(4000)
+                    )
+                });
+            }
         }
     }
 }

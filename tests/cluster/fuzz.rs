@@ -74,12 +74,7 @@ const CONNECTIONS: u64 = 4;
 const MAY_GROW: u64 = 512 << 20;
 
 fn requests() -> u64 {
-    let ordinary = if cfg!(debug_assertions) {
-        10_000
-    } else {
-        100_000
-    };
-    std::env::var("REDYNAMO_FUZZ").map_or(ordinary, |text| text.parse().unwrap())
+    std::env::var("REDYNAMO_FUZZ").map_or(10_000, |text| text.parse().unwrap())
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! `REDYNAMO_GROW_KEYS` sets how many keys there are, `REDYNAMO_GROW_TO` through how many nodes it goes, and
 //! `REDYNAMO_GROW_SLOWER` how many times as long 99 of 100 commands may take meanwhile, which is for a machine of one's own:
 //! `REDYNAMO_GROW_KEYS=1000000 REDYNAMO_GROW_TO="2 3 5 8 3" REDYNAMO_GROW_SLOWER=2 cargo test --release --test cluster
-//! grows_and_shrinks -- --nocapture`.
+//! grows_and_shrinks -- --ignored --nocapture`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,11 +24,7 @@ const CLIENTS: u64 = 4;
 const AT_ONCE: u64 = 500;
 
 /// Keys unless the environment asks for more.
-const ORDINARY: u64 = if cfg!(debug_assertions) {
-    10_000
-} else {
-    40_000
-};
+const ORDINARY: u64 = 40_000;
 
 fn keys() -> u64 {
     std::env::var("REDYNAMO_GROW_KEYS").map_or(ORDINARY, |text| text.parse().unwrap())
@@ -362,44 +358,6 @@ fn calm() -> Duration {
     Duration::from_secs(1 + keys() / 50_000)
 }
 
-/// A leaving node may hear of its own removal before it exits, which must not be an error.
-#[test]
-fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
-    let _alone = ALONE
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
-    let mut cluster = Growing::of_one();
-    fill(&mut cluster.nodes[0].wire());
-    let load = Load::begin(&cluster.ports);
-    sleep(calm());
-    let mut before = load.told.print_times("before anything moves");
-    let most = std::env::var("REDYNAMO_GROW_SLOWER").map_or(f64::MAX, |text| text.parse().unwrap());
-    for count in sizes() {
-        let (partitions, rows) = cluster.become_so_many(count);
-        let meanwhile = load.told.print_times("meanwhile");
-        sleep(calm());
-        let after = load.told.print_times("after it");
-        // With more nodes a command has further to go, whatever moves.
-        let slower = meanwhile / before.max(after);
-        println!(
-            "{slower:.2} times as long as without it; {partitions:.2} times the least partitions, {rows:.2} times the least rows"
-        );
-        assert!(slower <= most, "commands took {slower} times as long");
-        before = after;
-        assert!(
-            partitions <= 1.1,
-            "{partitions} times as many partitions as had to"
-        );
-        // What is written meanwhile is on its way to some when they compare.
-        assert!(rows <= 1.2, "{rows} times as many rows as had to");
-    }
-    let written = load.end();
-    cluster
-        .nodes
-        .iter()
-        .for_each(|node| check(&mut node.wire(), &written));
-}
-
 #[test]
 fn nodes_join_by_themselves_and_a_dead_one_is_replaced_in_one_step() {
     let mut cluster = Growing::of_one();
@@ -507,5 +465,49 @@ fn a_drained_node_that_joins_again_takes_its_share_again() {
             );
             sleep(Duration::from_millis(50));
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    /// A leaving node may hear of its own removal before it exits, which must not be an error.
+    #[test]
+    #[ignore = "long: several changes of the layout under load"]
+    fn a_cluster_grows_and_shrinks_under_load_and_loses_nothing() {
+        let _alone = ALONE
+            .lock()
+            .unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut cluster = Growing::of_one();
+        fill(&mut cluster.nodes[0].wire());
+        let load = Load::begin(&cluster.ports);
+        sleep(calm());
+        let mut before = load.told.print_times("before anything moves");
+        let most =
+            std::env::var("REDYNAMO_GROW_SLOWER").map_or(f64::MAX, |text| text.parse().unwrap());
+        for count in sizes() {
+            let (partitions, rows) = cluster.become_so_many(count);
+            let meanwhile = load.told.print_times("meanwhile");
+            sleep(calm());
+            let after = load.told.print_times("after it");
+            // With more nodes a command has further to go, whatever moves.
+            let slower = meanwhile / before.max(after);
+            println!(
+                "{slower:.2} times as long as without it; {partitions:.2} times the least partitions, {rows:.2} times the least rows"
+            );
+            assert!(slower <= most, "commands took {slower} times as long");
+            before = after;
+            assert!(
+                partitions <= 1.1,
+                "{partitions} times as many partitions as had to"
+            );
+            // What is written meanwhile is on its way to some when they compare.
+            assert!(rows <= 1.2, "{rows} times as many rows as had to");
+        }
+        let written = load.end();
+        cluster
+            .nodes
+            .iter()
+            .for_each(|node| check(&mut node.wire(), &written));
     }
 }

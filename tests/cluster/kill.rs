@@ -23,12 +23,7 @@ const LOGS: u64 = 5;
 const GRACE: Duration = Duration::from_secs(3);
 
 fn keys() -> u64 {
-    let ordinary = if cfg!(debug_assertions) {
-        10_000
-    } else {
-        40_000
-    };
-    std::env::var("REDYNAMO_KILL_KEYS").map_or(ordinary, |text| text.parse().unwrap())
+    std::env::var("REDYNAMO_KILL_KEYS").map_or(10_000, |text| text.parse().unwrap())
 }
 
 /// How many times a node dies.

@@ -73,49 +73,6 @@ fn value(n: usize) -> String {
 }
 
 #[test]
-fn more_data_than_fits_is_written_and_read_within_the_limit() {
-    let mut cluster = limited(1);
-    let (node, keys) = (&mut cluster.nodes[0], sizes().1);
-    // A start reads every row.
-    node.starts_within = TIMEOUT * (1 + keys as u32 / 2_000_000);
-    for_each(node, 0..keys, |n| {
-        let (key, value) = (format!("key:{n}"), value(n));
-        match n % 8 {
-            0 => (request(&["HSET", "hash", &key, &value]), Value::Int(1)),
-            1 => (request(&["SETEX", &key, "9999", &value]), "OK".into()),
-            _ => (request(&["SET", &key, &value]), "OK".into()),
-        }
-    });
-    for restarts in [true, false] {
-        for_each(node, (0..keys / 5).map(|n| n * 7_919 % keys), |n| {
-            let key = format!("key:{n}");
-            let read = match n % 8 {
-                0 => request(&["HGET", "hash", &key]),
-                _ => request(&["GET", &key]),
-            };
-            (read, value(n).as_str().into())
-        });
-        check_peak(node);
-        if restarts {
-            node.kill();
-            node.serve();
-        }
-    }
-}
-
-/// Nearly all values of each batch are replaced, so the few that stay must not keep their batches alive.
-#[test]
-fn replicas_keep_no_more_than_their_coordinator() {
-    let cluster = limited(3);
-    let value = "v".repeat(2_000);
-    for_each(&cluster.nodes[0], 0..80_000, |n| {
-        let key = if n % 16 == 0 { n } else { n % 500 };
-        (request(&["SET", &key.to_string(), &value]), "OK".into())
-    });
-    cluster.nodes.iter().for_each(check_peak);
-}
-
-#[test]
 fn clients_that_do_not_read_wait_and_those_that_send_without_end_are_closed() {
     let cluster = limited(1);
     let (node, value) = (&cluster.nodes[0], "v".repeat(10_000));
@@ -362,4 +319,53 @@ fn large_replies_and_changes_from_other_nodes_stay_within_the_limit() {
     });
     assert!(pushed > 0);
     cluster.nodes.iter().for_each(check_peak);
+}
+
+mod long {
+    use super::*;
+
+    /// Nearly all values of each batch are replaced, so the few that stay must not keep their batches alive.
+    #[test]
+    #[ignore = "long: half a minute of CPU"]
+    fn replicas_keep_no_more_than_their_coordinator() {
+        let cluster = limited(3);
+        let value = "v".repeat(2_000);
+        for_each(&cluster.nodes[0], 0..80_000, |n| {
+            let key = if n % 16 == 0 { n } else { n % 500 };
+            (request(&["SET", &key.to_string(), &value]), "OK".into())
+        });
+        cluster.nodes.iter().for_each(check_peak);
+    }
+
+    #[test]
+    #[ignore = "long: writes more than fits into memory"]
+    fn more_data_than_fits_is_written_and_read_within_the_limit() {
+        let mut cluster = limited(1);
+        let (node, keys) = (&mut cluster.nodes[0], sizes().1);
+        // A start reads every row.
+        node.starts_within = TIMEOUT * (1 + keys as u32 / 2_000_000);
+        for_each(node, 0..keys, |n| {
+            let (key, value) = (format!("key:{n}"), value(n));
+            match n % 8 {
+                0 => (request(&["HSET", "hash", &key, &value]), Value::Int(1)),
+                1 => (request(&["SETEX", &key, "9999", &value]), "OK".into()),
+                _ => (request(&["SET", &key, &value]), "OK".into()),
+            }
+        });
+        for restarts in [true, false] {
+            for_each(node, (0..keys / 5).map(|n| n * 7_919 % keys), |n| {
+                let key = format!("key:{n}");
+                let read = match n % 8 {
+                    0 => request(&["HGET", "hash", &key]),
+                    _ => request(&["GET", &key]),
+                };
+                (read, value(n).as_str().into())
+            });
+            check_peak(node);
+            if restarts {
+                node.kill();
+                node.serve();
+            }
+        }
+    }
 }

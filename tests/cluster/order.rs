@@ -220,7 +220,7 @@ fn follow_a_model(port: u16, owner: u64) {
     let mut rng = Rng::new(owner);
     let mut model = Model(vec![None; 5]);
     let mut wire = Wire::to(port);
-    let rounds = if cfg!(debug_assertions) { 3 } else { 10 };
+    let rounds = 10;
     for round in 0..rounds {
         let (requests, due): (Vec<_>, Vec<_>) =
             (0..DEPTH).map(|_| model.step(owner, &mut rng)).unzip();

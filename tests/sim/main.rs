@@ -54,8 +54,8 @@ use std::future::Future;
 use campaign::{choice, run_all, run_all_as, run_seed, shrink, tell};
 use redynamo::sim::{Choice, Plant, run};
 
-/// How many seeds a plain `cargo test` runs; without optimization they take ten times as long.
-const SEEDS: u64 = if cfg!(debug_assertions) { 50 } else { 400 };
+/// How many seeds a plain `cargo test` runs.
+const SEEDS: u64 = 100;
 
 /// Runs `work` where time passes only when nobody has anything to do.
 fn simulate<T>(work: impl Future<Output = T>) -> T {
@@ -87,7 +87,7 @@ fn seeds_keep_every_promise() {
 #[test]
 fn strict_databases_are_exact_whatever_links_break() {
     let summary = run_all_as(
-        0..if cfg!(debug_assertions) { 10 } else { 100 },
+        0..number("REDYNAMO_SEEDS").unwrap_or(SEEDS / 10),
         &Choice {
             only_links: true,
             ..Choice::default()

@@ -15,11 +15,7 @@ use redynamo::model::{Draft, Fault, Look, Span, Ttl};
 
 use super::real::{Machine, REGION};
 
-const MEMBERS: u64 = if cfg!(debug_assertions) {
-    10_000
-} else {
-    100_000
-};
+const MEMBERS: u64 = 100_000;
 
 fn add(draft: &mut Draft, members: Range<u64>) -> Result<(), Fault> {
     draft.begin(b"z", Kind::Zset)?;

@@ -376,7 +376,12 @@ impl Sync {
                 };
                 // The wrong variants claim a proof too: their tests show what is lost by it.
                 self.pulling.note_proven();
-                me.replica.join(REGION, &self.peer, mine, theirs)?;
+                if self.blind {
+                    // A restart drops the proof too, and the replica would assert that.
+                    me.replica.join_copy(REGION, &self.peer, mine)?;
+                } else {
+                    me.replica.join(REGION, &self.peer, mine, theirs)?;
+                }
                 me.commit();
                 return Ok(false);
             }

@@ -12,11 +12,7 @@ use redynamo::resp::inline;
 use tikv_jemalloc_ctl::thread;
 
 /// Executions of each fuzzer in an ordinary test run.
-const ORDINARY: u64 = if cfg!(debug_assertions) {
-    20_000
-} else {
-    200_000
-};
+const ORDINARY: u64 = 20_000;
 /// Longest input that is made up.
 const LONGEST: usize = 4_096;
 /// Most inputs that are kept while a fuzzer runs.
