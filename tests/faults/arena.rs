@@ -83,7 +83,14 @@ fn run_again(way: &[&str], test: &str, dir: &Path) -> bool {
         .args(NAMESPACES)
         .arg(std::env::current_exe().unwrap());
     command
-        .args(["--exact", test, "--nocapture", "--test-threads", "1"])
+        .args([
+            "--include-ignored",
+            "--exact",
+            test,
+            "--nocapture",
+            "--test-threads",
+            "1",
+        ])
         .env(ARENA, dir);
     let mut child = command
         .stdin(Stdio::piped())
@@ -100,11 +107,14 @@ fn run_again(way: &[&str], test: &str, dir: &Path) -> bool {
             .map_while(Result::ok)
             .for_each(|line| eprintln!("{line}"))
     });
+    // A name that selects no test would pass too.
+    let mut has_run = false;
     for line in BufReader::new(out).lines().map_while(Result::ok) {
+        has_run |= line.starts_with("test result: ok. 1 passed");
         println!("{line}");
     }
     let _ = told.join();
-    child.wait().unwrap().success()
+    child.wait().unwrap().success() && has_run
 }
 
 /// Nobody else would end the first process of its namespace: signals of the terminal do not reach it.
