@@ -74,6 +74,8 @@ pub(super) struct Writing {
     pub abandoned: bool,
     /// Whether the write was evaluated again after the peers' versions were merged.
     pub heard: bool,
+    /// How often it has started over.
+    repeats: u32,
     /// Counts the write towards this node's load.
     _entered: Entered,
     /// Keeps the fetched rows of a region that this node does not own.
@@ -139,6 +141,7 @@ impl Coordinator {
             deadline,
             abandoned: false,
             heard: false,
+            repeats: 0,
             _entered: entered,
             _pinned: self.syncs.pin(&[region]),
         };

@@ -4,15 +4,22 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 use super::Writing;
 use super::fan_out::Nodes;
+use super::write_error::WriteError;
 use crate::base::id::{Region, Term};
 use crate::causality::Dot;
 use crate::replication::quorum::Need;
 use crate::replication::read::Asking;
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
+
+/// A write that has started over this often pauses before each further time: what is in its way may last for a lease's length.
+const REPEATS_AT_ONCE: u32 = 8;
+/// Each repeat is polled from within the one before it, and so takes room on the thread's stack.
+const MAX_REPEATS: u32 = 64;
 
 impl Coordinator {
     /// Replies to a write that changed nothing. The state that it found may come from an
@@ -65,8 +72,21 @@ impl Coordinator {
             || self.terms.still_holds(region, term, others).await
     }
 
-    pub(super) fn decide_again(self: Arc<Self>, writing: Writing) -> BoxFuture<'static, Finished> {
-        Box::pin(self.write_after_asking(writing))
+    /// Starts over with a write of which nothing is committed.
+    pub(super) fn decide_again(
+        self: Arc<Self>,
+        mut writing: Writing,
+    ) -> BoxFuture<'static, Finished> {
+        Box::pin(async move {
+            writing.repeats += 1;
+            if let Some(tried) = writing.repeats.checked_sub(REPEATS_AT_ONCE) {
+                if writing.repeats > MAX_REPEATS || Instant::now() >= writing.deadline {
+                    return self.too_few(WriteError::Rival);
+                }
+                self.terms.step_back(tried).await;
+            }
+            self.write_after_asking(writing).await
+        })
     }
 
     /// What this node knows of a command's keys: their dots, and digests of their other rows.
