@@ -150,6 +150,8 @@ impl Tables {
                 return Ok(tables);
             }
             drop(tables);
+            // fjall only logs a failed merge of its own list, which may then be in force without being synced.
+            manifest::prepare(dir)?;
             compression::update(&dir.rows()).map_err(|e| open_error(dir.path(), e))?;
             open_database(dir, options)
         })
