@@ -670,7 +670,11 @@ fn differs(mine: &Replica, theirs: &Replica, leaf: u16) -> bool {
 
 #[test]
 fn whatever_is_lost_replicas_end_with_what_was_added_and_not_removed_by_who_had_seen_it() {
-    for seed in 0..150 {
+    check_losses(0..20);
+}
+
+fn check_losses(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut world = World::new(seed);
         for step in 0..120 {
             world.step();
@@ -743,3 +747,11 @@ fn known_is_what_a_peer_may_say_of_a_row() {
 
 #[path = "tests_ranks.rs"]
 mod ranks;
+
+mod long {
+    #[test]
+    #[ignore = "long: half a minute of CPU"]
+    fn more_seeds_keep_that_too() {
+        super::check_losses(20..150);
+    }
+}

@@ -141,7 +141,11 @@ impl Counters {
 
 #[test]
 fn an_increment_counts_unless_somebody_who_had_seen_it_removed_it() {
-    for seed in 0..60 {
+    check_increments(0..6);
+}
+
+fn check_increments(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let mut counters = Counters::new(seed);
         (0..150).for_each(|_| counters.step());
         for _ in 0..4 {
@@ -159,5 +163,13 @@ fn an_increment_counts_unless_somebody_who_had_seen_it_removed_it() {
                 "seed {seed}, replica {of}"
             );
         }
+    }
+}
+
+mod long {
+    #[test]
+    #[ignore = "long: a minute of CPU"]
+    fn more_seeds_keep_that_too() {
+        super::check_increments(6..60);
     }
 }

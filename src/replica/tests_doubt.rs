@@ -99,24 +99,22 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
                 .map(drop)
         }
         13 => replica
-            .join(
+            .join_copy(
                 REGION,
                 &Snapshot {
                     clock: named,
                     ..snapshot
                 },
                 incarnation,
-                incarnation,
             )
             .map(drop),
         14 => replica
-            .join(
+            .join_copy(
                 REGION,
                 &Snapshot {
                     clear: Some(named),
                     ..snapshot
                 },
-                incarnation,
                 incarnation,
             )
             .map(drop),

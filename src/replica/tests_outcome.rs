@@ -194,14 +194,7 @@ fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
     assert!(!one.has_learned_since(REGION, attempt), "it knew of that");
     apply(&other, &set(&one, "k", "told"));
     let snapshot = || other.snapshot(REGION).unwrap().0;
-    let joined = |peer: &Snapshot| {
-        one.join(
-            REGION,
-            peer,
-            one.snapshot(REGION).unwrap().0.incarnation,
-            peer.incarnation,
-        )
-    };
+    let joined = |peer: &Snapshot| one.join_copy(REGION, peer, one.incarnation(REGION));
     joined(&snapshot()).unwrap().unwrap();
     assert!(
         !one.has_learned_since(REGION, attempt),

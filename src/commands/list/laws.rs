@@ -67,7 +67,7 @@ fn among(list: &[String], of: &[String]) -> Vec<String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 64 } else { 512 }))]
+    #![proptest_config(ProptestConfig::with_cases(512))]
 
     /// Both sides become the same list; what one put and did not take away again is in it, what one
     /// took is not, and the order in which each side had its elements stays. A second round, from
