@@ -221,13 +221,17 @@ const LEAVING: Duration = Duration::from_millis(20);
 
 /// How long a client that is sent away may take to leave, or to send more.
 const MOMENT: Duration = Duration::from_secs(1);
+/// How long it may go on sending in all. One that never reads would keep its connection for ever.
+const LINGER: Duration = Duration::from_secs(10);
 
 /// Ends a connection from this side. What its client still sends is read: else the kernel would reset the connection, and a
 /// client that is writing would never read why.
 pub(super) async fn see_out(stream: &mut Stream) {
     let _ = stream.shutdown().await;
     let mut rest = vec![0; 16 * 1024];
-    while let Ok(Ok(1..)) = timeout(MOMENT, stream.read(&mut rest)).await {}
+    let reading =
+        async { while let Ok(Ok(1..)) = timeout(MOMENT, stream.read(&mut rest)).await {} };
+    let _ = timeout(LINGER, reading).await;
 }
 
 /// A client that has been silent for `interval` is asked three times whether it is there, and has vanished after twice
