@@ -263,7 +263,8 @@ impl Domains {
             (
                 (
                     at >= owners,
-                    !owning,
+                    // An owner that is leaving keeps its place: a database with a smaller N takes the first of the list.
+                    at >= owners && !owning,
                     if at < owners { 0 } else { used[zone] },
                 ),
                 *node,
@@ -298,6 +299,26 @@ mod tests {
 
     fn ring(members: &[LayoutMember], replicas: u8) -> Ring {
         Ring::new(plan(members, Partitions::new(64).unwrap(), replicas, None))
+    }
+
+    #[test]
+    fn an_owner_that_is_leaving_is_not_its_own_stand_in() {
+        let members = |weight| {
+            [
+                member(1, weight, "a"),
+                member(2, 1, "a"),
+                member(3, 1, "a"),
+                member(4, 1, "a"),
+            ]
+        };
+        let partitions = Partitions::new(64).unwrap();
+        let before = plan(&members(1), partitions, 3, None);
+        let after = plan(&members(0), partitions, 3, Some(&before));
+        let ring = Ring::new(before.between(&after, &partitions.iter().collect()));
+        assert!(partitions.iter().any(|at| ring.owners(at)[0] == NodeId(1)));
+        for partition in partitions.iter() {
+            assert_eq!(ring.preference(partition)[..3], *ring.owners(partition));
+        }
     }
 
     /// Stand-ins as the module's words have them, taken one by one.
