@@ -12,7 +12,7 @@
 # Probes of Kubernetes: /health on the admin port says that the node is alive, /ready that it holds what it should and takes
 # writes. A node that has much to read needs a startupProbe.
 #
-# A cluster also needs --cluster-secret, the same on every node, and --join <another node's name>.
+# A cluster also needs the same on every node: --cluster-secret, --found-by-majority yes, and --join <the nodes' names>.
 
 FROM rust:1-bookworm AS build
 WORKDIR /src

@@ -15,17 +15,17 @@ services:
   node-1:
     <<: *node
     build: ..
-    command: ["--node-name", "node-1", "--cluster-secret", "swordfish", "--join", "node-1,node-2"]
+    command: ["--node-name", "node-1", "--cluster-secret", "swordfish", "--found-by-majority", "yes", "--join", "node-1,node-2,node-3"]
     ports: ["127.0.0.1:6379:6379"]
     volumes: ["node-1:/data"]
   node-2:
     <<: *node
-    command: ["--node-name", "node-2", "--cluster-secret", "swordfish", "--join", "node-1,node-2"]
+    command: ["--node-name", "node-2", "--cluster-secret", "swordfish", "--found-by-majority", "yes", "--join", "node-1,node-2,node-3"]
     ports: ["127.0.0.1:6380:6379"]
     volumes: ["node-2:/data"]
   node-3:
     <<: *node
-    command: ["--node-name", "node-3", "--cluster-secret", "swordfish", "--join", "node-1,node-2"]
+    command: ["--node-name", "node-3", "--cluster-secret", "swordfish", "--found-by-majority", "yes", "--join", "node-1,node-2,node-3"]
     ports: ["127.0.0.1:6381:6379"]
     volumes: ["node-3:/data"]
 

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::client::{NodeClient, field, items, text};
-use super::survey::{Entrance, SurveyedNode, connect};
+use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
 
@@ -109,7 +109,7 @@ pub(super) async fn restore(
 }
 
 fn begin(entrance: &Entrance, node: &SurveyedNode, words: &[&str]) -> io::Result<NodeClient> {
-    let mut client = connect(&entrance.at(node))?;
+    let mut client = connect_to(entrance, node)?;
     client.ask(words).map(|_| client)
 }
 

@@ -8,8 +8,9 @@ use futures_util::future::join_all;
 use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
 
-use super::client::{NodeClient, items, text};
+use super::client::{NodeClient, field, items, text};
 use crate::config::Config;
+use crate::peer::Objection;
 use crate::resp::Reply;
 pub use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
@@ -74,9 +75,9 @@ impl Survey {
         let first = entrance.clone();
         let members = spawn_blocking(move || connect(&first)?.ask(&["DYNAMO.NODES"])).await??;
         let asked = items(&members).iter().map(SurveyedNode::of).map(|node| {
-            let entrance = entrance.at(&node);
+            let (entrance, member) = (entrance.at(&node), node.clone());
             async move {
-                let own = spawn_blocking(move || ask(&entrance))
+                let own = spawn_blocking(move || ask(&entrance, &member))
                     .await
                     .map_err(io::Error::other)
                     .flatten();
@@ -107,11 +108,29 @@ pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
     })
 }
 
-fn ask(entrance: &Entrance) -> io::Result<Own> {
+/// Connects to a member. Fails if another node has taken its address: see rule 15 (identity).
+pub(super) fn connect_to(entrance: &Entrance, member: &SurveyedNode) -> io::Result<NodeClient> {
+    let mut client = connect(&entrance.at(member))?;
+    check_identity(&client.ask(&["DYNAMO.NODES"])?, member)?;
+    Ok(client)
+}
+
+/// Checks that this reply to `DYNAMO.NODES` is that of `member`.
+fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
+    let is_itself = |node: &&Reply| *field(node, "myself") == Reply::Bool(true);
+    match items(members).iter().find(is_itself).map(SurveyedNode::of) {
+        Some(found) if found.id == member.id => Ok(()),
+        Some(found) => Err(io::Error::other(Objection::OtherMember(found.name))),
+        None => Err(io::Error::other(Objection::Unidentified)),
+    }
+}
+
+fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
     let mut client = NodeClient::connect(entrance, TIMEOUT)?;
     let info = client.ask(&["INFO", "everything"])?;
     let settings = client.ask(&["CONFIG", "GET", SETTINGS])?;
     let members = client.ask(&["DYNAMO.NODES"])?;
+    check_identity(&members, member)?;
     let hot = client.ask(&["DYNAMO.HOT"])?;
     let hot_keys = items(&hot).iter().map(|pair| match items(pair) {
         [key, Reply::Double(rate)] => (text(key), *rate),

@@ -15,7 +15,9 @@ pub mod view;
 pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
-pub use member::{Digest, FEATURES, Member, MemberState, Membership, OUTCOMES, is_supported};
+pub use member::{
+    Digest, FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES, is_supported,
+};
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};
 pub use view::ClusterView;

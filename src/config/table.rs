@@ -310,6 +310,10 @@ const CLUSTER: &[Directive] = &[
         "A node of the cluster to join, host:peer-port (default 16379). May be repeated; tried for ever. A node whose own \
          address comes first founds the cluster if no other answers.",
     ),
+    ours("found-by-majority", SettingKind::Bool, "no", Fixed).doc(
+        "The first node of join founds the cluster only when a majority of that list, itself included, has said that they \
+         have none. Give all nodes this setting and the same list, with one address for each node.",
+    ),
     ours("join-staged", SettingKind::Bool, "no", Fixed)
         .doc("A node that joins a cluster with data owns some of it only when DYNAMO LAYOUT COMMIT says so."),
     ours("node-name", SettingKind::Text, "", Fixed)

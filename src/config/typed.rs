@@ -51,6 +51,8 @@ pub struct Config {
     pub timeout: Option<Duration>,
     /// Peer addresses of nodes to join, `host:port`.
     pub join: Vec<String>,
+    /// Whether a cluster is founded only when a majority of `join` has none.
+    pub found_by_majority: bool,
     /// Whether a place in a cluster that holds data waits for an operator to commit it.
     pub join_staged: bool,
     /// What this node is called.
@@ -227,6 +229,7 @@ impl Config {
             tcp_backlog: values.number("tcp-backlog")?,
             tcp_keepalive: values.seconds("tcp-keepalive")?,
             timeout: values.seconds("timeout")?,
+            found_by_majority: values.yes("found-by-majority"),
             join_staged: values.yes("join-staged"),
             join: values
                 .named("join")
@@ -346,6 +349,10 @@ impl Config {
         }
         self.check_database_quorums()?;
         self.check_strict_databases()?;
+        if self.found_by_majority && self.join.is_empty() {
+            let why = "found-by-majority needs the nodes of the cluster in 'join'";
+            return Err(Unfit::new("found-by-majority", why.to_owned()));
+        }
         self.check_ports()?;
         self.check_secret()
     }

@@ -1,10 +1,10 @@
 //! Members and views: learning of others, admitting newcomers, and swapping the view when something changed.
 //!
 //! Pings carry a digest of members and layout; the full set travels only if that differs. An id belongs to one node at
-//! a time: a second claimant is dismissed while the first is live, and the first once a later incarnation has started.
+//! a time: a second claimant is dismissed while the first answers, and the first once a later incarnation has started.
 //! A node without its directory gets the id of its name back if no node reaches that member.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::former_addresses::FormerAddresses;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
@@ -45,6 +46,7 @@ pub struct Members {
     core: Arc<NodeCore>,
     liveness: Arc<Liveness>,
     membership: Mutex<Membership>,
+    former_addresses: Mutex<FormerAddresses>,
     /// Digest of the membership, for pings.
     digest: Mutex<Digest>,
     /// There are others, some were live, and now none is.
@@ -68,10 +70,12 @@ impl Members {
         membership: Membership,
         digest: Digest,
     ) -> Arc<Members> {
+        let former = FormerAddresses::load(&**core.replica().store(), MEMBERSHIP_KEY, &membership);
         Arc::new(Members {
             core: core.clone(),
             liveness: liveness.clone(),
             membership: Mutex::new(membership),
+            former_addresses: Mutex::new(former),
             digest: Mutex::new(digest),
             lonely: AtomicBool::new(false),
             last_life: AtomicU64::new(u64::MAX),
@@ -102,6 +106,7 @@ impl Members {
                 self.note_lives(&mine, &before);
                 self.keep_owners(&mut mine, &before);
                 self.note_refusal(&mine, &before);
+                self.former_addresses.lock().note_moves(&before, &mine);
                 self.keep(&mine);
             }
             changed
@@ -191,10 +196,35 @@ impl Members {
         self.last_life.store(last_life, Ordering::Relaxed);
     }
 
+    /// Takes in a welcome. It is true of the cluster even if it comes from another member than was dialled.
+    pub fn welcomed(&self, membership: &Membership, former: Option<u64>) {
+        self.was_known(former);
+        self.learn(membership);
+    }
+
+    /// Where to look for the members that this node does not reach: at `seeds` and at the addresses that members have
+    /// left, unless a live member is there. Nowhere if it reaches all.
+    pub fn addresses_to_search(&self, seeds: &[String]) -> BTreeSet<String> {
+        let view = self.core.coordinator.view.load();
+        let mut former = self.former_addresses.lock();
+        if view.nodes.values().all(|it| it.live) {
+            if let Some(change) = former.clear() {
+                // If this fails, the next start only has some useless hints.
+                let _ = self.core.replica().committer().submit([change], &[]);
+            }
+            return BTreeSet::new();
+        }
+        let mut addresses: BTreeSet<String> = seeds.iter().cloned().chain(former.all()).collect();
+        for standing in view.nodes.values().filter(|it| it.live) {
+            addresses.remove(&standing.member.peer_addr());
+        }
+        addresses
+    }
+
     /// Others knew this node under the incarnation `former` until now. If that is later than the
     /// last life that its disk knows of, the disk is an older one, or another process took this
     /// node's place meanwhile: what it acknowledged then is not here.
-    pub fn was_known(&self, former: Option<u64>) {
+    fn was_known(&self, former: Option<u64>) {
         let own = self.member().map(|member| member.incarnation);
         if former.is_some_and(|former| former > self.last_life.load(Ordering::Relaxed))
             && former != own
@@ -262,7 +292,7 @@ impl Members {
     pub async fn admit(&self, newcomer: Member, joining: bool) -> Result<Reception, Objection> {
         let mut next = self.membership();
         if let Some(member) = next.members.get(&newcomer.id).cloned() {
-            if let Some(why) = self.displaced(&member, &newcomer).await {
+            if let Some(why) = self.displaced(&member, &newcomer).await? {
                 return Ok(Reception::Dismissed(why));
             }
             next.members.insert(newcomer.id, newcomer);
@@ -303,35 +333,35 @@ impl Members {
         Ok(Reception::New)
     }
 
-    /// Why a node that comes under the id of a member cannot be it, if so: it was removed, or it
-    /// lives elsewhere.
-    async fn displaced(&self, member: &Member, newcomer: &Member) -> Option<String> {
+    /// Why a node that comes under the id of a member cannot be it, if so: it was removed, or it answers elsewhere.
+    ///
+    /// A member that has just moved is still taken for live at its old address. So only a new answer from there ends the
+    /// newcomer. While there is just older evidence, or that of others, it is refused and dials again.
+    async fn displaced(
+        &self,
+        member: &Member,
+        newcomer: &Member,
+    ) -> Result<Option<String>, Objection> {
+        let (id, life, at) = (member.id, member.incarnation, member.peer_addr());
         if !member.is_present() {
-            return Some(removed(member.id));
+            return Ok(Some(removed(id)));
         }
-        let moved =
-            newcomer.incarnation > member.incarnation && newcomer.peer_addr() != member.peer_addr();
-        let there = moved
-            && self
-                .liveness
-                .is_reached_by_anyone(member.id, member.incarnation)
-                .await;
+        if newcomer.incarnation <= life || newcomer.peer_addr() == at {
+            return Ok(None);
+        }
+        let answers = id == self.core.me || self.liveness.answers(id, life).await;
+        let is_heard = answers || self.liveness.is_reached_by_anyone(id, life).await;
         // Others may have told of its new place meanwhile.
-        let known = |known: &Member| known.incarnation >= newcomer.incarnation;
-        let there = there
-            && !self
-                .membership
-                .lock()
-                .members
-                .get(&member.id)
-                .is_some_and(known);
-        there.then(|| {
-            format!(
-                "another node took the place of this one: {} is live at {}",
-                member.id,
-                member.peer_addr()
-            )
-        })
+        let known = self.lock().members.get(&id).map(|it| it.incarnation);
+        if !is_heard || known >= Some(newcomer.incarnation) {
+            Ok(None)
+        } else if answers {
+            Ok(Some(format!(
+                "another node took the place of this one: {id} is live at {at}"
+            )))
+        } else {
+            Err(Objection::MayRunElsewhere { id, at })
+        }
     }
 
     /// Whether any member may hold data. A member that does not answer may, and may be the only one
@@ -523,7 +553,9 @@ impl Members {
 
     pub(super) fn keep(&self, membership: &Membership) {
         let change = Change::put(Space::Node, MEMBERSHIP_KEY, membership.encode());
-        if let Err(error) = self.core.replica().committer().submit([change], &[]) {
+        let addresses = self.former_addresses.lock().to_store();
+        let changes = [change].into_iter().chain(addresses);
+        if let Err(error) = self.core.replica().committer().submit(changes, &[]) {
             tracing::warn!("the membership could not be stored: {error}");
         }
     }

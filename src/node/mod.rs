@@ -10,6 +10,7 @@ mod catch_up;
 mod current;
 mod deltas;
 mod describe;
+mod former_addresses;
 mod gossip;
 mod handoff;
 mod layout;

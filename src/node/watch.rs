@@ -160,6 +160,13 @@ impl Liveness {
             .await;
     }
 
+    /// Whether a member answers a new call, in a life no later than `life`.
+    pub(super) async fn answers(&self, node: NodeId, life: u64) -> bool {
+        let call = self.core.env.call(node, &Request::Probe { node, life });
+        let answer = timeout(self.core.options.peer_timeout, call).await;
+        matches!(answer, Ok(Ok(Response::Heard(Some(_)))))
+    }
+
     /// Whether any live peer reaches a member, or the member reaches this node: in a life no later
     /// than `life`.
     pub(super) async fn is_reached_by_anyone(&self, about: NodeId, life: u64) -> bool {

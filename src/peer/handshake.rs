@@ -6,10 +6,14 @@
 //!   Hello(version, who, nonce) ──▶
 //!         ◀── Challenge(nonce, proof) or Refused(why)
 //!   Proof ──▶
-//!         ◀── Welcome(membership, former life), Refused(why) or Dismissed(why)
+//!         ◀── Welcome(who, membership, former life), NoCluster(who), Refused(why) or Dismissed(why)
 //! ```
 //! The acceptor proves its `cluster-secret`; the dialler answers with that one, which may be its alternate. Over TLS the
 //! proofs cover the session too, so that the holder of some other certificate cannot pass them on between two nodes.
+//!
+//! By rule 15 (identity) the dialler uses a link only if the acceptor is the member that it meant. A node of 0.2.0 does
+//! neither part. As an acceptor it is asked for its description; as a dialler it is refused unless it asks for the
+//! acceptor's name.
 //!
 //! Without a secret the proofs are over an empty one: that is for loopback, where the configuration allows it.
 //!
@@ -20,8 +24,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::objection::Objection;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
-use crate::cluster::{Member, Membership, is_supported};
+use crate::cluster::{IDENTITY, Member, Membership, is_supported};
 use crate::commands::acl::UserRecord;
+use crate::resp::Reply;
+use crate::resp::parts::{field, items, text};
 
 /// Raised when nodes can no longer talk to those of the version before the last: to their neighbours they can, both ways, as
 /// far as both have the same features.
@@ -53,12 +59,16 @@ pub enum HandshakeStep {
     User(UserRecord),
     /// The link is trusted.
     Welcome {
+        /// The acceptor; none unless both sides have [`IDENTITY`].
+        sender: Option<NodeId>,
         /// These are the members.
         membership: Membership,
         /// Under which incarnation the dialler was known before. If it is not among them, that is
         /// the incarnation of the member of its name, which is away and whose place it is to take.
         former: Option<u64>,
     },
+    /// The acceptor, which has this id, belongs to no cluster and waits to join or found one.
+    NoCluster(NodeId),
     /// The dialler is no member any more, and why.
     Dismissed(String),
     /// It is not, and why.
@@ -143,10 +153,24 @@ impl HandshakeStep {
                 out.put_u8(3);
                 out.put_slice(proof);
             }
-            HandshakeStep::Welcome { membership, former } => {
-                out.put_u8(4);
+            HandshakeStep::Welcome {
+                sender,
+                membership,
+                former,
+            } => {
+                match sender {
+                    Some(sender) => {
+                        out.put_u8(8);
+                        out.put_u64(sender.0);
+                    }
+                    None => out.put_u8(4),
+                }
                 put_varint(out, former.map_or(0, |former| former.saturating_add(1)));
                 membership.put(out);
+            }
+            HandshakeStep::NoCluster(sender) => {
+                out.put_u8(9);
+                out.put_u64(sender.0);
             }
             HandshakeStep::User(record) => {
                 out.put_u8(7);
@@ -191,9 +215,11 @@ impl HandshakeStep {
                 proof: array(reader)?,
             },
             3 => HandshakeStep::Proof(array(reader)?),
-            4 => {
+            number @ (4 | 8) => {
+                let sender = (number == 8).then(|| reader.u64()).transpose()?.map(NodeId);
                 let former = reader.varint()?.checked_sub(1);
                 HandshakeStep::Welcome {
+                    sender,
                     former,
                     membership: Membership::read(reader)?,
                 }
@@ -201,6 +227,7 @@ impl HandshakeStep {
             5 => HandshakeStep::Refused(Objection::of_text(reader.text()?)),
             6 => HandshakeStep::Dismissed(reader.text()?),
             7 => HandshakeStep::User(UserRecord::read(reader)?),
+            9 => HandshakeStep::NoCluster(NodeId(reader.u64()?)),
             _ => return Err(DecodeError::Unknown("handshake step")),
         };
         if reader.remaining() == 0 {
@@ -213,7 +240,7 @@ impl HandshakeStep {
 
 impl Hello {
     /// Why an acceptor of this version, name and cluster turns the dialler away, if it does.
-    pub fn objection(&self, cluster_name: &str, cluster: ClusterId) -> Option<Objection> {
+    pub fn objection(&self, cluster_name: &str, cluster: Option<ClusterId>) -> Option<Objection> {
         if self.version.abs_diff(VERSION) > 1 {
             return Some(Objection::Version(self.version));
         }
@@ -223,8 +250,8 @@ impl Hello {
                 theirs: self.cluster_name.clone(),
             });
         }
-        match self.cluster {
-            Some(theirs) if theirs != cluster => Some(Objection::OtherCluster(format!(
+        match self.cluster.zip(cluster) {
+            Some((theirs, cluster)) if theirs != cluster => Some(Objection::OtherCluster(format!(
                 "{theirs} is not {cluster}"
             ))),
             _ if !is_supported(self.member.features) => {
@@ -232,6 +259,20 @@ impl Hello {
             }
             _ => None,
         }
+    }
+
+    /// Whether the dialler checks by itself who has answered.
+    pub fn checks_identity(&self) -> bool {
+        self.member.features & IDENTITY != 0
+    }
+
+    /// Whether a dialler of 0.2.0 may mean another member than the acceptor `me`. It gives only a name, and two members can
+    /// have one: a default name moves with the port.
+    pub fn is_misdirected(&self, membership: &Membership, me: NodeId) -> bool {
+        let meant = membership
+            .present()
+            .filter(|it| it.name == self.seeks && it.id != self.member.id);
+        !self.checks_identity() && !self.seeks.is_empty() && !meant.map(|it| it.id).eq([me])
     }
 
     /// Whether a member of another cluster, of the same name, expects the node called `name` here.
@@ -242,9 +283,36 @@ impl Hello {
     }
 }
 
+/// Checks that the `sender` of a welcome with these members is the `expected` one: see rule 15 (identity).
+pub fn check_sender(
+    membership: &Membership,
+    sender: Option<NodeId>,
+    expected: NodeId,
+) -> Result<(), Objection> {
+    let sender = sender.ok_or(Objection::Unidentified)?;
+    if sender == expected {
+        return Ok(());
+    }
+    let name = membership.members.get(&sender).map(|it| it.name.clone());
+    Err(Objection::OtherMember(
+        name.unwrap_or_else(|| sender.to_string()),
+    ))
+}
+
+/// The id in the answer of a node of 0.2.0 to [`super::Request::Describe`], whose last part is its `DYNAMO.NODES`.
+pub fn sender_of_description(description: &Reply) -> Option<NodeId> {
+    let members = items(items(description).last()?);
+    let itself = members
+        .iter()
+        .find(|member| *field(member, "myself") == Reply::Bool(true))?;
+    u64::from_str_radix(&text(field(itself, "id")), 16)
+        .ok()
+        .map(NodeId)
+}
+
 /// Why the dialler `me` rejects a welcome with these members, if it does: the acceptor is too old.
 ///
-/// A welcome does not name its sender. That is the `expected` member, or else any of the others, and the records of members
+/// An old node does not name itself. It is the `expected` member, or else any of the others, and the records of members
 /// that are down may be outdated. So without an expected member, it is rejected only if all others are too old.
 pub fn objection_to_welcome(
     membership: &Membership,
@@ -333,10 +401,13 @@ mod tests {
             HandshakeStep::Welcome {
                 membership: membership(),
                 former: None,
+                sender: None,
             },
+            HandshakeStep::NoCluster(NodeId(7)),
             HandshakeStep::Welcome {
                 membership: membership(),
                 former: Some(0),
+                sender: Some(NodeId(7)),
             },
         ] {
             let mut out = BytesMut::new();
@@ -359,9 +430,9 @@ mod tests {
 
     #[test]
     fn strangers_are_told_why() {
-        assert_eq!(hello().objection("c", ClusterId(9)), None);
-        assert!(hello().objection("d", ClusterId(9)).is_some());
-        assert!(hello().objection("c", ClusterId(8)).is_some());
+        assert_eq!(hello().objection("c", Some(ClusterId(9))), None);
+        assert!(hello().objection("d", Some(ClusterId(9))).is_some());
+        assert!(hello().objection("c", Some(ClusterId(8))).is_some());
     }
 
     #[test]
@@ -396,7 +467,7 @@ mod tests {
     fn neighbouring_versions_understand_each_other_and_others_do_not() {
         let objects = |version| {
             Hello { version, ..hello() }
-                .objection("c", ClusterId(9))
+                .objection("c", Some(ClusterId(9)))
                 .is_some()
         };
         assert_eq!(

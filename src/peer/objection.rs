@@ -31,6 +31,14 @@ pub enum Objection {
     Encryption,
     #[error("the name {name} is taken by node {by}")]
     NameTaken { name: String, by: NodeId },
+    #[error("the node at this address is {0}")]
+    OtherMember(String),
+    #[error("this address leads to the dialling node itself")]
+    Itself,
+    #[error("the node at this address does not say who it is")]
+    Unidentified,
+    #[error("node {id} was heard at {at} a moment ago, and may still run there")]
+    MayRunElsewhere { id: NodeId, at: String },
     /// Any objection but [`Objection::OtherCluster`], as the dialler receives it.
     #[error("{0}")]
     Stated(String),

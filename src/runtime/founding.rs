@@ -7,7 +7,8 @@
 //! it restarts and joins that cluster; otherwise it exits with advice. The same applies to a
 //! founder that is later told to join another cluster.
 //!
-//! Asking before founding would not do, since the nodes to ask may be down too.
+//! With `found-by-majority` silence is not enough: a majority of the list must say that they have no
+//! cluster. Still only the first founds one, so two majorities cannot make two clusters.
 
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::os::unix::process::CommandExt;
@@ -139,22 +140,24 @@ pub fn begin_anew(config: &Config, join: Option<String>) -> StartError {
     ))
 }
 
-/// Of the addresses that are to be joined, those of others; and whether this node is to found a cluster if none of them
-/// answers.
-pub fn others(config: &Config) -> (Vec<String>, bool) {
-    let founds = config
-        .join
-        .first()
-        .is_some_and(|first| is_own(config, first));
-    (
-        config
-            .join
-            .iter()
-            .filter(|address| !is_own(config, address))
-            .cloned()
-            .collect(),
-        founds,
-    )
+/// The `join` list, as it resolves at the start.
+pub struct Seeds {
+    /// The addresses of other nodes.
+    pub others: Vec<String>,
+    /// Whether this node comes first, and so may found a cluster.
+    pub is_first: bool,
+}
+
+impl Seeds {
+    /// Finds this node in its `join` list.
+    pub fn of(config: &Config) -> Seeds {
+        let others = config.join.iter().filter(|it| !is_own(config, it));
+        let others: Vec<String> = others.cloned().collect();
+        Seeds {
+            is_first: others.first() != config.join.first(),
+            others,
+        }
+    }
 }
 
 /// Whether an address is that at which this node is met by others.

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, Welcome, abandon, dial};
+use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, abandon, dial};
 use super::outbox::Outbox;
 use super::protection::{self, LinkPolicy, Protection};
 use crate::base::id::NodeId;
@@ -282,24 +282,20 @@ impl Link {
             let greeting = introduction.hello(&node).seeking(&peer);
             // Nobody holds a node for as long as a connection lives: its store may have to be closed.
             drop(node);
-            match timeout(CONNECT_TIMEOUT, dial(&addr, &greeting)).await {
-                Ok(Ok(Welcome {
-                    stream,
-                    protection,
-                    membership,
-                    former,
-                    ..
-                })) => {
+            let target = Target {
+                id,
+                addr: &addr,
+                greeting,
+                current: &current,
+            };
+            match target.connect().await {
+                Ok(connection) => {
                     pause = RETRY.0;
-                    let node = current.get();
-                    node.members.was_known(former);
-                    node.members.learn(&membership);
-                    node.gossip.met(id);
-                    self.state.lock().rise(membership.members.get(&id));
-                    tokio::spawn(node.gossip.clone().ping(id));
+                    said.clear();
+                    self.begin(&current.get(), id);
                     let began = Instant::now();
                     let ended = self
-                        .carry_on((stream, protection), &addr, &greeting, &introduction.policy)
+                        .carry_on(connection, &target, &introduction.policy)
                         .await;
                     tracing::debug!(peer = %id, ?ended, "link ended");
                     self.state.lock().fall();
@@ -309,11 +305,11 @@ impl Link {
                         continue;
                     }
                 }
-                Ok(Err(error)) if error.kind() == DISMISSED => {
+                Err(error) if error.kind() == DISMISSED => {
                     return current.get().members.dismiss(&error.to_string());
                 }
                 // The peer will not change its mind by itself: worth a line, once.
-                Ok(Err(error))
+                Err(error)
                     if [ErrorKind::PermissionDenied, STRANGER].contains(&error.kind())
                         && said != error.to_string() =>
                 {
@@ -321,12 +317,8 @@ impl Link {
                     said = error.to_string();
                     self.give_up(&current.get(), id);
                 }
-                Ok(Err(error)) => {
+                Err(error) => {
                     tracing::debug!(peer = %id, %error, "no link");
-                    self.give_up(&current.get(), id);
-                }
-                Err(_) => {
-                    tracing::debug!(peer = %id, "no link in time");
                     self.give_up(&current.get(), id);
                 }
             }
@@ -339,15 +331,14 @@ impl Link {
     async fn carry_on(
         self: &Arc<Self>,
         mut current: Trusted,
-        addr: &str,
-        greeting: &Greeting,
+        target: &Target<'_>,
         policy: &LinkPolicy,
     ) -> std::io::Error {
         loop {
             let (stream, protection) = current;
             let successor = async {
                 tokio::select! {
-                    better = dial_better(addr, greeting, policy, &protection) => Ok(better),
+                    better = target.connect_better(policy, &protection) => Ok(better),
                     why = policy.revokes(&protection) => Err(why),
                 }
             };
@@ -471,6 +462,14 @@ impl Link {
         Ok(())
     }
 
+    /// A connection to the peer was made.
+    fn begin(&self, node: &Node, id: NodeId) {
+        let membership = node.membership();
+        node.gossip.met(id);
+        self.state.lock().rise(membership.members.get(&id));
+        tokio::spawn(node.gossip.clone().ping(id));
+    }
+
     /// No link could be made: the peer is away.
     fn give_up(&self, node: &Node, id: NodeId) {
         self.state.lock().fall();
@@ -478,20 +477,35 @@ impl Link {
     }
 }
 
-/// Resolves with a connection that is nearer to what the settings want than the `present` one.
-async fn dial_better(
-    addr: &str,
-    greeting: &Greeting,
-    policy: &LinkPolicy,
-    present: &Protection,
-) -> Trusted {
-    loop {
-        sleep(protection::LOOK).await;
-        if !policy.prefers(present)
-            && let Ok(Ok(welcome)) = timeout(CONNECT_TIMEOUT, dial(addr, greeting)).await
-            && welcome.protection != *present
-        {
-            return (welcome.stream, welcome.protection);
+/// A member, and the address at which it is dialled.
+struct Target<'a> {
+    id: NodeId,
+    addr: &'a str,
+    greeting: Greeting,
+    current: &'a CurrentNode,
+}
+
+impl Target<'_> {
+    /// Connects to the member. If another one answers, the two only learn where the other is.
+    async fn connect(&self) -> std::io::Result<Trusted> {
+        let welcome = timeout(CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await??;
+        self.current
+            .get()
+            .members
+            .welcomed(&welcome.membership, welcome.former);
+        welcome.link_to(self.id).await
+    }
+
+    /// Resolves with a connection that is nearer to what the settings want than the `present` one.
+    async fn connect_better(&self, policy: &LinkPolicy, present: &Protection) -> Trusted {
+        loop {
+            sleep(protection::LOOK).await;
+            if !policy.prefers(present)
+                && let Ok((stream, protection)) = self.connect().await
+                && protection != *present
+            {
+                return (stream, protection);
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Handshakes on sockets, both sides, and joining a cluster through any of its nodes.
+//! Handshakes on sockets, both sides.
 
 use std::io::{Error, ErrorKind};
 use std::time::Duration;
@@ -7,41 +7,50 @@ use bytes::{Bytes, BytesMut};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::founding::{Claims, ClusterClaim};
 use super::links::invalid;
 use super::protection::{LinkPolicy, Protection};
-use crate::base::id::NodeId;
+use crate::base::id::{ClusterId, NodeId};
 use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
-use crate::node::{CurrentNode, Node, Reception};
-use crate::peer::Objection;
+use crate::node::{Node, Reception};
 use crate::peer::frame::{put_frame, take_frame};
 use crate::peer::handshake::{
-    HandshakeStep, Hello, NONCE_BYTES, Prover, VERSION, objection_to_welcome,
+    HandshakeStep, Hello, LinkSecret, NONCE_BYTES, Prover, VERSION, check_sender,
+    objection_to_welcome, sender_of_description,
 };
+use crate::peer::{Objection, Request, Response};
 use crate::tls::Stream;
 
-/// How long one attempt to join may take.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between rounds of attempts.
-const JOIN_PAUSE: Duration = Duration::from_millis(300);
-/// How often a member that sees nobody asks where everyone is.
-const ANNOUNCE_PAUSE: Duration = Duration::from_secs(1);
+/// How long a node of 0.2.0 may take to describe itself.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long TLS is tried where it is optional. A node of 0.1.0 never answers it, and can be refused only in plain text.
 const TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
 /// How long the other side may take to say that it is no node.
-const LOOK_TIMEOUT: Duration = Duration::from_millis(500);
+pub const LOOK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of error by which a dialler learns that it is no member any more.
 pub const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
 /// The kind of error by which it learns that the other side belongs to another cluster.
 pub const STRANGER: ErrorKind = ErrorKind::Unsupported;
+
+/// The error by which a dialler learns that the other side, which has this id, belongs to no cluster.
+#[derive(Debug, thiserror::Error)]
+#[error("it has no cluster either")]
+pub struct NoCluster(NodeId);
+
+impl NoCluster {
+    /// The node that has said so, if `error` is this one.
+    pub fn sender(error: &Error) -> Option<NodeId> {
+        Some(error.get_ref()?.downcast_ref::<NoCluster>()?.0)
+    }
+}
 
 /// What a node says of itself on every link.
 #[derive(Clone)]
@@ -60,11 +69,15 @@ impl Introduction {
     /// The hello of a member.
     pub fn hello(&self, node: &Node) -> Greeting {
         let membership = node.membership();
-        let member = membership.members.get(&node.me).cloned();
+        self.hello_as(Some(membership.cluster), membership.members.get(&node.me))
+    }
+
+    /// The hello of a process that has no node yet. Without a `cluster` it asks to join one.
+    pub fn hello_as(&self, cluster: Option<ClusterId>, member: Option<&Member>) -> Greeting {
         Greeting {
             introduction: self.clone(),
-            cluster: Some(membership.cluster),
-            member,
+            cluster,
+            member: member.cloned(),
             seeks: None,
         }
     }
@@ -73,7 +86,7 @@ impl Introduction {
 /// An introduction made for one handshake.
 pub struct Greeting {
     introduction: Introduction,
-    cluster: Option<crate::base::id::ClusterId>,
+    cluster: Option<ClusterId>,
     member: Option<Member>,
     /// The id and name of the member that is expected at the address.
     seeks: Option<(NodeId, String)>,
@@ -91,16 +104,40 @@ impl Greeting {
 
 /// What the dialling node gets of a link that both sides trust.
 pub struct Welcome {
-    /// The link.
-    pub stream: Stream,
-    /// How it is protected.
-    pub protection: Protection,
+    /// Private, so that [`Welcome::link_to`] is the only way to use it.
+    stream: Stream,
+    protection: Protection,
+    sender: Option<NodeId>,
     /// The members, as the other side knows them.
     pub membership: Membership,
     /// See [`HandshakeStep::Welcome`].
     pub former: Option<u64>,
     /// The users of the cluster, for a node that joins it.
     pub users: Vec<UserRecord>,
+}
+
+impl Welcome {
+    /// The connection, if the `expected` member is at its other end: see rule 15 (identity).
+    pub async fn link_to(mut self, expected: NodeId) -> std::io::Result<(Stream, Protection)> {
+        if self.sender.is_none() {
+            self.sender = timeout(DESCRIBE_TIMEOUT, ask_for_id(&mut self.stream)).await??;
+        }
+        check_sender(&self.membership, self.sender, expected).map_err(|why| objected(&why))?;
+        Ok((self.stream, self.protection))
+    }
+}
+
+/// Asks a node of 0.2.0 who it is. It does not say while its store has failed.
+async fn ask_for_id(stream: &mut Stream) -> std::io::Result<Option<NodeId>> {
+    let mut out = BytesMut::new();
+    put_frame(&mut out, 0, |out| Request::Describe.put(0, out));
+    stream.write_all(&out).await?;
+    stream.flush().await?;
+    let answer = hear(stream, &mut BytesMut::new()).await?;
+    Ok(match Response::read(answer).map_err(invalid)? {
+        Response::Reply { reply, .. } => sender_of_description(&reply),
+        _ => None,
+    })
 }
 
 /// How long a peer's system may leave what was sent unacknowledged, and how long a link may be idle before it is asked for a sign
@@ -147,6 +184,7 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
         return plain().await;
     };
     match greet(stream, greeting).await {
+        Err(error) if NoCluster::sender(&error).is_some() => Err(error),
         // In TLS 1.3 the dialler learns only now that its certificate is refused.
         Err(error) if ![DISMISSED, STRANGER].contains(&error.kind()) => plain().await,
         welcome => welcome,
@@ -225,18 +263,24 @@ async fn greet(mut stream: Stream, greeting: &Greeting) -> std::io::Result<Welco
     loop {
         match receive(&mut stream, &mut input).await? {
             HandshakeStep::User(record) => users.push(record),
-            HandshakeStep::Welcome { membership, former } => {
-                if let Some(why) = objection_to_welcome(&membership, me, expected) {
+            HandshakeStep::Welcome {
+                sender,
+                membership,
+                former,
+            } => {
+                if let Some(why) = objection_to_welcome(&membership, me, sender.or(expected)) {
                     return Err(objected(&why));
                 }
                 return Ok(Welcome {
                     stream,
                     protection,
+                    sender,
                     membership,
                     former,
                     users,
                 });
             }
+            HandshakeStep::NoCluster(id) => return Err(Error::other(NoCluster(id))),
             HandshakeStep::Dismissed(why) => return Err(Error::new(DISMISSED, why)),
             HandshakeStep::Refused(why) => return Err(objected(&why)),
             _ => return Err(refusal("an unexpected step")),
@@ -252,12 +296,9 @@ pub async fn accept(
     introduction: &Introduction,
 ) -> std::io::Result<(Member, Protection, BytesMut)> {
     let mut input = BytesMut::new();
-    let said = hear(stream, &mut input).await?;
-    let HandshakeStep::Hello(hello) = HandshakeStep::read(said.clone()).map_err(invalid)? else {
-        return Err(refusal("an unexpected step"));
-    };
+    let (hello, said) = receive_hello(stream, &mut input).await?;
     let membership = node.membership();
-    let objection = hello.objection(&introduction.cluster_name, membership.cluster);
+    let objection = hello.objection(&introduction.cluster_name, Some(membership.cluster));
     let claims = hello.claims(
         &introduction.cluster_name,
         membership.cluster,
@@ -266,16 +307,13 @@ pub async fn accept(
     if let Some(why) = objection.as_ref().filter(|_| !claims) {
         return Err(refuse(stream, why.clone()).await);
     }
-    let nonce = nonce();
-    let secret = introduction.policy.secret();
-    let said = [&said[..], &stream.channel_binding()?].concat();
-    let proof = secret.proof(Prover::Acceptor, &said, &nonce);
-    send(stream, &HandshakeStep::Challenge { nonce, proof }).await?;
-    match receive(stream, &mut input).await? {
-        HandshakeStep::Proof(proof) if secret.accepts(&proof, Prover::Dialler, &said, &nonce) => {}
-        _ => return Err(refuse(stream, Objection::Secret).await),
+    let secret = authenticate(stream, &mut input, &said, introduction).await?;
+    let is_itself =
+        |own: &Member| (own.id, own.incarnation) == (hello.member.id, hello.member.incarnation);
+    if membership.members.get(&node.me).is_some_and(is_itself) {
+        return Err(refuse(stream, Objection::Itself).await);
     }
-    let mut member = hello.member;
+    let mut member = hello.member.clone();
     if member.host.is_empty() {
         // It listens everywhere: others reach it where this node sees it.
         member.host = stream.socket().peer_addr()?.ip().to_canonical().to_string();
@@ -301,6 +339,10 @@ pub async fn accept(
         Err(why) => return Err(refuse(stream, why).await),
     };
     let membership = node.membership();
+    if hello.is_misdirected(&membership, node.me) {
+        // It was admitted all the same, so this node will dial it and tell it of the move.
+        return Err(refuse(stream, Objection::OtherMember(introduction.name.clone())).await);
+    }
     let is_member = membership.members.contains_key(&member.id);
     let access = node
         .coordinator
@@ -312,7 +354,13 @@ pub async fn accept(
     {
         send(stream, &HandshakeStep::User(record)).await?;
     }
-    send(stream, &HandshakeStep::Welcome { membership, former }).await?;
+    let sender = hello.checks_identity().then_some(node.me);
+    let welcome = HandshakeStep::Welcome {
+        sender,
+        membership,
+        former,
+    };
+    send(stream, &welcome).await?;
     if is_member {
         Ok((
             member,
@@ -329,126 +377,54 @@ pub async fn accept(
     }
 }
 
-/// Joins a cluster through whichever of `seeds` answers; tries for ever, and says so. None if this node `founds` one when nobody
-/// is there.
-pub async fn join(
-    seeds: &[String],
+/// Tells a dialler that this node, `me`, belongs to no cluster.
+pub async fn accept_without_cluster(
+    stream: &mut Stream,
+    me: NodeId,
     introduction: &Introduction,
-    me: &Member,
-    founds: bool,
-) -> Option<Welcome> {
-    let mut said: Option<String> = None;
-    loop {
-        let mut nobody = true;
-        for seed in seeds {
-            let (introduction, member) = (introduction.clone(), Some(me.clone()));
-            let greeting = Greeting {
-                introduction,
-                cluster: None,
-                member,
-                seeks: None,
-            };
-            let why = match timeout(JOIN_TIMEOUT, dial(seed, &greeting)).await {
-                Ok(Ok(welcome)) => return Some(welcome),
-                Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
-                    nobody = false;
-                    error.to_string()
-                }
-                Ok(Err(error)) => what_is_at(seed).await.unwrap_or_else(|| error.to_string()),
-                Err(_) => what_is_at(seed)
-                    .await
-                    .unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned()),
-            };
-            let why = format!("{seed}: {why}");
-            if said.as_ref() != Some(&why) {
-                tracing::info!("Not joined yet, trying again: {why}");
-                said = Some(why);
-            }
-        }
-        if nobody && founds {
-            return None;
-        }
-        sleep(JOIN_PAUSE).await;
+) -> std::io::Result<()> {
+    let mut input = BytesMut::new();
+    let (hello, said) = receive_hello(stream, &mut input).await?;
+    if !hello.checks_identity() {
+        // A node of 0.2.0 would take a refusal for a sign of a cluster.
+        return Ok(());
+    }
+    if let Some(why) = hello.objection(&introduction.cluster_name, None) {
+        return Err(refuse(stream, why).await);
+    }
+    authenticate(stream, &mut input, &said, introduction).await?;
+    send(stream, &HandshakeStep::NoCluster(me)).await.map(drop)
+}
+
+/// The dialler's hello, and its bytes.
+async fn receive_hello(
+    stream: &mut Stream,
+    input: &mut BytesMut,
+) -> std::io::Result<(Hello, Bytes)> {
+    let said = hear(stream, input).await?;
+    match HandshakeStep::read(said.clone()).map_err(invalid)? {
+        HandshakeStep::Hello(hello) => Ok((hello, said)),
+        _ => Err(refusal("an unexpected step")),
     }
 }
 
-/// What is at an address where no node answers as nodes do, if that can be told.
-async fn what_is_at(address: &str) -> Option<String> {
-    let asking = async {
-        let mut stream = TcpStream::connect(address).await.ok()?;
-        stream.write_all(b"PING\r\n").await.ok()?;
-        let mut said = [0; 16];
-        let read = stream.read(&mut said).await.ok()?;
-        said.get(..read).and_then(|said| said.first().copied())
-    };
-    let port = match timeout(LOOK_TIMEOUT, asking).await.ok()?? {
-        b'+' | b'-' => "for clients",
-        b'H' => "for HTTP",
-        _ => return None,
-    };
-    Some(format!(
-        "this is a port {port}: nodes are joined at their port for nodes, which is the client port plus 10000"
-    ))
-}
-
-/// For a member that is by itself: the first of `seeds` that belongs to another cluster.
-pub async fn find_strangers(
-    seeds: &[String],
+/// Exchanges proofs with the dialler that sent `hello`. Returns the secret that both know.
+async fn authenticate(
+    stream: &mut Stream,
+    input: &mut BytesMut,
+    hello: &[u8],
     introduction: &Introduction,
-    membership: &Membership,
-    me: &Member,
-) -> Option<ClusterClaim> {
-    for seed in seeds {
-        let (introduction, member) = (introduction.clone(), Some(me.clone()));
-        let greeting = Greeting {
-            introduction,
-            cluster: Some(membership.cluster),
-            member,
-            seeks: None,
-        };
-        if let Ok(Err(error)) = timeout(LOOK_TIMEOUT, dial(seed, &greeting)).await
-            && error.kind() == STRANGER
-        {
-            return Some(ClusterClaim {
-                at: seed.clone(),
-                clusters: error.to_string(),
-            });
+) -> std::io::Result<LinkSecret> {
+    let nonce = nonce();
+    let secret = introduction.policy.secret();
+    let said = [hello, &stream.channel_binding()?].concat();
+    let proof = secret.proof(Prover::Acceptor, &said, &nonce);
+    send(stream, &HandshakeStep::Challenge { nonce, proof }).await?;
+    match receive(stream, input).await? {
+        HandshakeStep::Proof(proof) if secret.accepts(&proof, Prover::Dialler, &said, &nonce) => {
+            Ok(secret)
         }
-    }
-    None
-}
-
-/// Tells one of `seeds` where this member is now, and learns from it where the others are. Whether any of them answered.
-pub async fn announce(seeds: &[String], introduction: &Introduction, node: &Node) -> bool {
-    for seed in seeds {
-        match timeout(JOIN_TIMEOUT, dial(seed, &introduction.hello(node))).await {
-            Ok(Ok(welcome)) => {
-                node.members.learn(&welcome.membership);
-                return true;
-            }
-            Ok(Err(error)) => tracing::debug!(%seed, %error, "not announced"),
-            Err(_) => tracing::debug!(%seed, "not announced in time"),
-        }
-    }
-    false
-}
-
-/// Keeps contacting the seeds while this member reaches no peer, since it or all others may have
-/// changed address. A node that never had peers may also be set to join a cluster that was down
-/// when it started.
-pub async fn keep_announced(seeds: Vec<String>, introduction: Introduction, current: CurrentNode) {
-    while !seeds.is_empty() {
-        sleep(ANNOUNCE_PAUSE).await;
-        let node = current.get();
-        if node.sees_nobody() {
-            announce(&seeds, &introduction, &node).await;
-        } else if node.coordinator.view.load().is_alone()
-            && let Some(me) = node.member()
-            && let Some(claim) =
-                find_strangers(&seeds, &introduction, &node.membership(), &me).await
-        {
-            introduction.claims.make(claim);
-        }
+        _ => Err(refuse(stream, Objection::Secret).await),
     }
 }
 

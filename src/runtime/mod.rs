@@ -9,6 +9,7 @@
 
 mod assertions;
 mod closable;
+mod discovery;
 mod disk_probe;
 pub mod env;
 mod files;
@@ -39,7 +40,7 @@ use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
-use self::founding::{Claims, ClusterClaim, Halt};
+use self::founding::{Claims, ClusterClaim, Halt, Seeds};
 use self::keeper::{Ended, Keeper, OpenStore};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
@@ -195,11 +196,11 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         },
     };
     let me = Whoami::take_up(&*store, &config)?;
-    let (seeds, founds) = founding::others(&config);
+    let seeds = Seeds::of(&config);
     let joined = tokio::select! {
         biased;
         () = stop.notified() => return Ok(()),
-        joined = members(&*store, &config, &introduction, me.member, &seeds, founds) => joined?,
+        joined = members(&*store, &config, &introduction, me.member, &seeds, &listeners) => joined?,
     };
     let Joined {
         membership,
@@ -232,9 +233,9 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
         () = stop.notified() => return Ok(end(&node, life)?),
         why = node.members.dismissed() => return Ok(end_dismissed(&node, life, why)?),
         claim = introduction.claimed(&current) => return Err(end_claimed(&node, life, &config, claim)?),
-        () = look_around(&current, &links, &introduction, &seeds, founded) => {}
+        () = look_around(&current, &links, &introduction, founded) => {}
     }
-    tokio::spawn(meeting::keep_announced(
+    tokio::spawn(discovery::keep_searching(
         seeds,
         introduction.clone(),
         current.clone(),
@@ -295,7 +296,6 @@ async fn look_around(
     current: &CurrentNode,
     links: &Links,
     introduction: &Introduction,
-    seeds: &[String],
     founded: bool,
 ) {
     if founded {
@@ -303,7 +303,7 @@ async fn look_around(
     }
     links.first_attempts(current, introduction).await;
     let node = current.get();
-    if node.sees_nobody() && meeting::announce(seeds, introduction, &node).await {
+    if node.sees_nobody() && discovery::search(introduction, &node).await {
         let met = async {
             while node.sees_nobody() {
                 sleep(LOOK).await;
@@ -582,8 +582,8 @@ async fn members(
     config: &Config,
     introduction: &Introduction,
     me: Member,
-    seeds: &[String],
-    founds: bool,
+    seeds: &Seeds,
+    listeners: &Listeners,
 ) -> Result<Joined, Halt> {
     let stored = store
         .get(Space::Node, MEMBERSHIP_KEY)
@@ -594,7 +594,7 @@ async fn members(
             .map_err(|error| damaged(config, format!("the members: {error}")))?;
         note_fixed(config, &membership);
         if membership.present().all(|member| member.id == me.id) {
-            check_alone(store, config, introduction, &membership, &me, seeds).await?;
+            check_alone(store, config, introduction, &membership, &me, &seeds.others).await?;
         }
         let id = me.id;
         let last_life = membership
@@ -616,7 +616,7 @@ async fn members(
             former,
             users,
             ..
-        }) = meeting::join(seeds, introduction, &me, founds).await
+        }) = discovery::join(config, seeds, listeners, introduction, &me).await
     {
         tracing::info!(
             "Joined cluster {} with {} members",
@@ -680,7 +680,7 @@ async fn check_alone(
     let unreadable = |error: StoreError| unreadable(config, &error);
     let rival = founding::rival(store).map_err(unreadable)?;
     let asked: Vec<String> = rival.into_iter().chain(seeds.iter().cloned()).collect();
-    let Some(claim) = meeting::find_strangers(&asked, introduction, membership, me).await else {
+    let Some(claim) = discovery::find_strangers(&asked, introduction, membership, me).await else {
         return Ok(());
     };
     if store

@@ -1,10 +1,12 @@
 //! Serving peers: connections that they dialled. Requests take effect in the order they arrive; answers leave as they are
 //! ready, many in one write.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::FutureExt;
+use futures_util::stream::{StreamExt, poll_fn, select_all};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,7 +16,7 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::files::place_last;
 use super::links::{Links, invalid};
-use super::meeting::{Introduction, accept, refuse_encryption, tune};
+use super::meeting::{Introduction, accept, accept_without_cluster, refuse_encryption, tune};
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
 use crate::base::headroom::HEADROOM;
@@ -92,6 +94,31 @@ pub async fn accept_peers(
             }
         }
     }
+}
+
+/// Tells every node that dials that this one, `me`, belongs to no cluster.
+pub async fn answer_without_cluster(
+    listeners: &[TcpListener],
+    me: NodeId,
+    introduction: &Introduction,
+) -> Infallible {
+    let connections = listeners
+        .iter()
+        .map(|listener| poll_fn(move |context| listener.poll_accept(context).map(Some)));
+    let answers =
+        select_all(connections).for_each_concurrent(MAX_HANDSHAKES, |accepted| async move {
+            let answer = async {
+                let mut stream = secure(accepted?.0, &introduction.policy).await?;
+                accept_without_cluster(&mut stream, me, introduction).await
+            };
+            if let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, answer).await {
+                tracing::debug!(%error, "a peer's connection ended");
+                // A listener that keeps failing must not keep the thread busy.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        });
+    answers.await;
+    std::future::pending().await
 }
 
 /// The TLS handshake, as `tls-cluster` wants it. A node that is refused dials again and again, so the log names each

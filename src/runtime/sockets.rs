@@ -47,6 +47,11 @@ impl Listeners {
         })
     }
 
+    /// The sockets for peers, until they are served.
+    pub fn peers(&self) -> &[TcpListener] {
+        &self.peers
+    }
+
     /// Serves peers.
     pub fn serve_peers(
         &mut self,

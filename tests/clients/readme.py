@@ -21,6 +21,7 @@ BINARY = pathlib.Path(sys.argv[1]).resolve()
 PATIENCE = 60
 # Nobody types faster; nodes that have just met take a part of it to know that all are there.
 PAUSE = 1
+WAITING = "Not founding a cluster yet"
 
 
 def main():
@@ -99,7 +100,7 @@ class Reader:
             self.open_shell()
         # A generator would hand out a command before its output has been collected.
         for command, expected in list(entries(lines)):
-            shown = self.type(command) if kind == "console" else self.serve(command)
+            shown = self.type(command) if kind == "console" else self.serve(command, expected)
             pattern = r".*".join(map(re.escape, "\n".join(expected).split("...")))
             found = (re.fullmatch if kind == "console" else re.search)(pattern, shown.strip(), re.DOTALL)
             assert found, f"`{command}` shows {shown!r}"
@@ -114,8 +115,8 @@ class Reader:
             shown += line
         return shown.removesuffix("end of output\n")
 
-    def serve(self, command):
-        """Starts a server; what it says until it is ready and nothing more comes."""
+    def serve(self, command, expected):
+        """Starts a server; what it says until it is ready, or waits for others as expected, and nothing more comes."""
         log = pathlib.Path(self.directory) / f"server-{time.monotonic_ns()}.log"
         with log.open("wb") as output:
             server = subprocess.Popen(
@@ -125,6 +126,8 @@ class Reader:
         self.servers.append(server)
         deadline = time.monotonic() + PATIENCE
         ready = "nodes are ready" if " local " in command else "Ready to accept connections"
+        if any(WAITING in line for line in expected):
+            ready = WAITING
         while ready not in log.read_text():
             assert server.poll() is None and time.monotonic() < deadline, f"`{command}` says {log.read_text()!r}"
             time.sleep(0.05)

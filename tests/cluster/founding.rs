@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Instant;
 
-use super::process::{Node, TIMEOUT};
+use super::process::{Node, TIMEOUT, eventually, is_starting};
 use super::wire::Value;
 
 fn at(node: &Node) -> String {
@@ -181,4 +181,90 @@ fn who_cannot_join_hears_what_is_wrong_with_the_address_or_the_secret() {
         assert!(node.log().contains(why), "{}", node.log());
         assert_eq!(node.terminate().code(), Some(0));
     }
+}
+
+fn found_by_majority(node: &mut Node, join: &str) {
+    let words = [
+        "--partitions",
+        "16",
+        "--found-by-majority",
+        "yes",
+        "--join",
+        join,
+    ];
+    node.words = words.map(str::to_owned).into();
+}
+
+#[test]
+fn by_majority_the_first_node_that_lost_its_disk_and_starts_first_waits_for_its_cluster() {
+    let parent = tempfile::tempdir().unwrap();
+    let mut nodes = ["a", "b", "c"].map(|name| Node::new(parent.path(), name, &[]));
+    let join = nodes.each_ref().map(at).join(",");
+    nodes
+        .iter_mut()
+        .for_each(|node| found_by_majority(node, &join));
+    let [a, b, c] = &mut nodes;
+    b.start().wait_until_it_says("Not joined yet");
+    // Two of three are enough.
+    a.serve();
+    b.wait_until_it_answers();
+    c.serve();
+    eventually("all have the key", || {
+        c.wire().say("DYNAMO.WITH W 3 SET k v") == "OK".into()
+    });
+    nodes.iter_mut().for_each(Node::kill);
+
+    let [a, b, c] = &mut nodes;
+    fs::remove_dir_all(&a.dir).unwrap();
+    let before = a.log().len();
+    a.start();
+    eventually("it waits", || {
+        a.log()[before..].contains("Not founding a cluster yet: 1 of the 3")
+    });
+    assert!(is_starting(&a.wire().say("SET other truth")));
+    assert!(a.page("/ready").starts_with("HTTP/1.1 503"));
+    b.start();
+    c.start();
+    wait_for_value(a, "k", "v");
+    let logs = nodes.each_ref().map(Node::log).concat();
+    assert_eq!(logs.matches("Founded cluster").count(), 1);
+}
+
+#[test]
+fn a_node_counts_once_for_a_majority_and_only_the_first_founds() {
+    let parent = tempfile::tempdir().unwrap();
+    let mut nodes = ["a", "b", "c"].map(|name| Node::new(parent.path(), name, &[]));
+    let join = nodes.each_ref().map(at).join(",");
+    let join = format!("{join},localhost:{}", nodes[1].peer_port);
+    nodes
+        .iter_mut()
+        .for_each(|node| found_by_majority(node, &join));
+    let [a, b, c] = &mut nodes;
+    b.start().wait_until_it_says("Not joined yet");
+    a.start()
+        .wait_until_it_says("Not founding a cluster yet: 2 of the 4");
+    c.words
+        .extend(["--cluster-secret", "other"].map(str::to_owned));
+    c.start();
+    a.wait_until_it_says("do not have the same 'cluster-secret'");
+    assert!(is_starting(&a.wire().say("PING")));
+    c.kill();
+    found_by_majority(c, &join);
+    c.start();
+    nodes.iter_mut().for_each(Node::wait_until_it_answers);
+    let founded = nodes
+        .each_ref()
+        .map(|node| node.log().contains("Founded cluster"));
+    assert_eq!(founded, [true, false, false]);
+}
+
+#[test]
+fn founding_by_majority_needs_a_join_list() {
+    let parent = tempfile::tempdir().unwrap();
+    let mut node = Node::new(parent.path(), "a", &["--found-by-majority", "yes"]);
+    assert!(!node.start().wait_for_the_end().success());
+    assert!(
+        node.log()
+            .contains("needs the nodes of the cluster in 'join'")
+    );
 }

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "this whole file is a test")]
 
+mod addresses;
 mod assertions;
 mod backup;
 mod batches;

@@ -13,11 +13,12 @@ use std::time::Instant;
 use bytes::{BufMut, Bytes, BytesMut};
 use redynamo::base::codec::{Reader, put_bytes};
 use redynamo::base::id::{ClusterId, Db, NodeId};
-use redynamo::cluster::{Health, Member, MemberState, Membership, Outlook};
+use redynamo::cluster::{Health, IDENTITY, Member, MemberState, Membership, Outlook};
 use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
 use redynamo::peer::{PeerRefusal, Request, Response};
+use redynamo::resp::Reply;
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
 use super::process::{Cluster, Node, TIMEOUT, eventually, free_ports};
@@ -98,7 +99,7 @@ fn secret() -> LinkSecret {
 
 impl Program {
     /// How its node introduces itself: in bytes, since it may say more than is understood here.
-    fn hello(&self, port: u16, cluster: Option<ClusterId>) -> Vec<u8> {
+    fn hello(&self, port: u16, cluster: Option<ClusterId>, seeks: &str) -> Vec<u8> {
         let member = Member {
             id: OTHER,
             incarnation: 1,
@@ -117,7 +118,7 @@ impl Program {
         let mut own = Vec::new();
         let mut longer = Vec::new();
         let mut all = BytesMut::new();
-        member.put(&mut own);
+        member.put_with(seeks.as_bytes(), &mut own);
         let inner = Reader::new(own.clone().into()).bytes().unwrap();
         put_bytes(&mut longer, &[&inner[..], self.more].concat());
         let version = self.version;
@@ -127,7 +128,7 @@ impl Program {
             cluster_name,
             cluster,
             member,
-            seeks: String::new(),
+            seeks: seeks.into(),
             nonce: [7; 16],
         })
         .put(&mut all);
@@ -137,8 +138,26 @@ impl Program {
 
     /// Joins the cluster of the node that listens for others on `port`.
     fn join(&self, port: u16, own_port: u16) -> Membership {
+        let HandshakeStep::Welcome {
+            membership, sender, ..
+        } = self.dial(port, own_port, None, "")
+        else {
+            panic!("a welcome")
+        };
+        assert_eq!(sender.is_some(), self.features & IDENTITY != 0);
+        membership
+    }
+
+    /// The last step of a handshake with the node on `port`, where the member called `seeks` is expected.
+    fn dial(
+        &self,
+        port: u16,
+        own_port: u16,
+        cluster: Option<ClusterId>,
+        seeks: &str,
+    ) -> HandshakeStep {
         let mut line = Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap());
-        let hello = self.hello(own_port, None);
+        let hello = self.hello(own_port, cluster, seeks);
         line.say(0, &hello);
         let HandshakeStep::Challenge { nonce, proof } = line.hear_step() else {
             panic!("a challenge")
@@ -149,10 +168,7 @@ impl Program {
             &hello,
             &nonce,
         )));
-        let HandshakeStep::Welcome { membership, .. } = line.hear_step() else {
-            panic!("a welcome")
-        };
-        membership
+        line.hear_step()
     }
 }
 
@@ -170,10 +186,24 @@ fn welcome(listener: &TcpListener, membership: &Membership) -> Line {
         };
         assert!(secret().accepts(&proof, Prover::Dialler, &hello.body, &[9; 16]));
         line.step(&HandshakeStep::Welcome {
+            sender: (membership.members[&OTHER].features & IDENTITY != 0).then_some(OTHER),
             membership: membership.clone(),
             former: None,
         });
         return line;
+    }
+}
+
+/// How a node of 0.2.0 with this id describes itself, as far as a dialler reads it.
+fn description(id: NodeId) -> Response {
+    let itself = Reply::map([
+        ("id", Reply::bulk(id.to_string())),
+        ("myself", Reply::Bool(true)),
+    ]);
+    let parts = vec![Reply::Nil, Reply::Nil, Reply::Array(vec![itself])];
+    Response::Reply {
+        reply: Reply::Array(parts),
+        wrote: None,
     }
 }
 
@@ -194,6 +224,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     outlook: Outlook::default(),
                     leased: None,
                 },
+                Request::Describe => description(OTHER),
                 Request::Members(members) => Response::Members(members),
                 Request::Apply { delta, .. } if delta.region.db == Db(0) => {
                     if told.send(body).is_err() {
@@ -263,6 +294,24 @@ fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
 }
 
 #[test]
+fn a_link_with_a_node_of_0_2_0_is_made_only_to_the_member_that_was_dialled() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, listener, membership) = joined_by(&V0_2_0, dir.path());
+    let mut line = welcome(&listener, &membership);
+    let Frame { id, body } = line.hear().unwrap();
+    assert!(matches!(Request::read(body), Ok(Request::Describe)));
+    let mut out = BytesMut::new();
+    description(NodeId(8)).put(&mut out);
+    line.say(id, &out);
+    assert!(line.hear().is_none(), "another member is sent no request");
+
+    let own_port = listener.local_addr().unwrap().port();
+    let dial = |seeks| V0_2_0.dial(node.peer_port, own_port, Some(membership.cluster), seeks);
+    assert!(matches!(dial("node"), HandshakeStep::Welcome { .. }));
+    assert!(matches!(dial("third"), HandshakeStep::Refused(_)));
+}
+
+#[test]
 fn info_names_the_version_the_commit_and_the_data_format() {
     let cluster = Cluster::of(1, &[]);
     let info = cluster.nodes[0].wire().say("INFO").text();
@@ -282,7 +331,7 @@ fn a_dialler_of_0_1_0_is_refused_with_advice() {
     for cluster in [None, Some(membership.cluster)] {
         let mut line =
             Line::over(TcpStream::connect((Ipv4Addr::LOCALHOST, node.peer_port)).unwrap());
-        line.say(0, &V0_1_0.hello(1, cluster));
+        line.say(0, &V0_1_0.hello(1, cluster, ""));
         let step = line.hear_step();
         assert!(
             matches!(&step, HandshakeStep::Refused(why) if why.to_string().starts_with(ADVICE)),

@@ -31,6 +31,8 @@ pub struct Survey {
 /// A member: as the node that was asked first knows it, and as it says itself.
 #[derive(Debug, Clone)]
 pub struct SurveyedNode {
+    /// Its id.
+    pub id: String,
     /// Its name.
     pub name: String,
     /// `host:port` for clients.
@@ -95,6 +97,7 @@ impl SurveyedNode {
             said("opinion")
         };
         SurveyedNode {
+            id: said("id"),
             name: said("name"),
             address: said("address"),
             tls_address: said("tls-address"),

@@ -408,6 +408,7 @@ pub(crate) mod tests {
             hot_keys: vec![("user:1".to_owned(), 40.0)],
         };
         let node = |name: &&str| SurveyedNode {
+            id: String::new(),
             name: (*name).to_owned(),
             tls_address: String::new(),
             address: "127.0.0.1:1".to_owned(),

@@ -1,0 +1,76 @@
+//! The addresses that members have left, this node included. A missing member may have taken one of them.
+//!
+//! Two nodes that swap addresses each dial only themselves, so they meet only at an address that one has left. The list
+//! is stored, because both may restart again before they meet.
+
+use std::collections::VecDeque;
+
+use crate::base::codec::Reader;
+use crate::cluster::Membership;
+use crate::storage::{Change, Space, Store};
+
+/// The key in [`Space::Node`] of the addresses, one per line.
+const KEY: &[u8] = b"former addresses";
+
+/// How many addresses are kept per member. The oldest go first.
+const PER_MEMBER: usize = 4;
+
+/// Addresses that were left since all members were last live, oldest first.
+pub(super) struct FormerAddresses(VecDeque<String>);
+
+impl FormerAddresses {
+    /// The stored addresses, and those of the membership stored under `membership_key` that are outdated `now`.
+    /// They are hints, so what cannot be read is left out.
+    pub fn load(store: &dyn Store, membership_key: &[u8], now: &Membership) -> FormerAddresses {
+        let stored = |key: &[u8]| {
+            store
+                .get(Space::Node, key)
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+        };
+        let lines = stored(KEY);
+        let mut former = FormerAddresses(
+            String::from_utf8_lossy(&lines)
+                .lines()
+                .map(str::to_owned)
+                .collect(),
+        );
+        if let Ok(before) = Membership::read(&mut Reader::new(stored(membership_key))) {
+            former.note_moves(&before, now);
+        }
+        former
+    }
+
+    /// Adds the addresses that members had `before`, and do not have `now`.
+    pub fn note_moves(&mut self, before: &Membership, now: &Membership) {
+        for was in before.present().filter(|it| !it.host.is_empty()) {
+            let is = now.members.get(&was.id);
+            if is.is_some_and(|is| is.host != was.host || is.peer_port != was.peer_port) {
+                let left = was.peer_addr();
+                self.0.retain(|known| *known != left);
+                self.0.push_back(left);
+            }
+        }
+        let excess = self
+            .0
+            .len()
+            .saturating_sub(PER_MEMBER * now.present().count());
+        self.0.drain(..excess);
+    }
+
+    pub fn all(&self) -> Vec<String> {
+        self.0.iter().cloned().collect()
+    }
+
+    /// The change that stores the addresses, if there are any.
+    pub fn to_store(&self) -> Option<Change> {
+        (!self.0.is_empty())
+            .then(|| Change::put(Space::Node, KEY, self.all().join("\n").into_bytes()))
+    }
+
+    /// Forgets the addresses. Returns the change that removes them, if there were any.
+    pub fn clear(&mut self) -> Option<Change> {
+        (!std::mem::take(&mut self.0).is_empty()).then(|| Change::remove(Space::Node, KEY))
+    }
+}

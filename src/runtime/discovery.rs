@@ -1,0 +1,200 @@
+//! Finding other nodes by address: a cluster to join, and members that have moved.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::founding::{ClusterClaim, Seeds};
+use super::meeting::{DISMISSED, Introduction, LOOK_TIMEOUT, NoCluster, STRANGER, Welcome, dial};
+use super::peers::answer_without_cluster;
+use super::sockets::Listeners;
+use crate::cluster::{Member, Membership};
+use crate::config::Config;
+use crate::node::{CurrentNode, Node};
+
+/// How long one attempt to resolve or dial an address may take.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between rounds of attempts to join.
+const JOIN_PAUSE: Duration = Duration::from_millis(300);
+/// How often a member searches for others: while it reaches none, and while it reaches some.
+const SEARCH_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+
+/// Joins a cluster through whichever of `seeds` answers; tries for ever, and says so. None if this node is to found one.
+pub async fn join(
+    config: &Config,
+    seeds: &Seeds,
+    listeners: &Listeners,
+    introduction: &Introduction,
+    me: &Member,
+) -> Option<Welcome> {
+    // The answers end with the search, so this node never denies a cluster that it has.
+    let answers = answer_without_cluster(listeners.peers(), me.id, introduction);
+    tokio::select! {
+        biased;
+        welcome = ask_seeds(config, seeds, introduction, me) => welcome,
+        never = answers, if config.found_by_majority => match never {},
+    }
+}
+
+async fn ask_seeds(
+    config: &Config,
+    seeds: &Seeds,
+    introduction: &Introduction,
+    me: &Member,
+) -> Option<Welcome> {
+    let greeting = introduction.hello_as(None, Some(me));
+    let needed = if config.found_by_majority {
+        config.join.len() / 2 + 1
+    } else {
+        1
+    };
+    let mut logged = BTreeMap::new();
+    let mut logged_count = 0;
+    loop {
+        let (mut is_first, mut is_refused) = (seeds.is_first, false);
+        // By id, since two addresses may lead to one node. By round, since a node may have joined a cluster meanwhile.
+        let mut without_cluster = BTreeSet::from([me.id]);
+        for seed in &seeds.others {
+            let why = match timeout(DIAL_TIMEOUT, dial(seed, &greeting)).await {
+                Ok(Ok(welcome)) => return Some(welcome),
+                Ok(Err(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                    is_refused = true;
+                    error.to_string()
+                }
+                Ok(Err(error)) => match NoCluster::sender(&error) {
+                    // Its own name may resolve only after its start.
+                    Some(id) if id == me.id => {
+                        is_first |= config.join.first() == Some(seed);
+                        continue;
+                    }
+                    Some(id) => {
+                        without_cluster.insert(id);
+                        error.to_string()
+                    }
+                    None => what_is_at(seed).await.unwrap_or_else(|| error.to_string()),
+                },
+                Err(_) => what_is_at(seed)
+                    .await
+                    .unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned()),
+            };
+            if logged.get(seed) != Some(&why) {
+                tracing::info!("Not joined yet, trying again: {seed}: {why}");
+                logged.insert(seed, why);
+            }
+        }
+        if is_first && !is_refused {
+            let count = without_cluster.len();
+            if count >= needed {
+                return None;
+            }
+            if std::mem::replace(&mut logged_count, count) != count {
+                tracing::info!(
+                    "Not founding a cluster yet: {count} of the {} nodes in 'join' said that they have none, and \
+                     'found-by-majority' needs {needed}. Start the others with that setting",
+                    config.join.len()
+                );
+            }
+        }
+        sleep(JOIN_PAUSE).await;
+    }
+}
+
+/// What is at an address where no node answers as nodes do, if that can be told.
+async fn what_is_at(address: &str) -> Option<String> {
+    let asking = async {
+        let mut stream = TcpStream::connect(address).await.ok()?;
+        stream.write_all(b"PING\r\n").await.ok()?;
+        let mut said = [0; 16];
+        let read = stream.read(&mut said).await.ok()?;
+        said.get(..read).and_then(|said| said.first().copied())
+    };
+    let port = match timeout(LOOK_TIMEOUT, asking).await.ok()?? {
+        b'+' | b'-' => "for clients",
+        b'H' => "for HTTP",
+        _ => return None,
+    };
+    Some(format!(
+        "this is a port {port}: nodes are joined at their port for nodes, which is the client port plus 10000"
+    ))
+}
+
+/// For a member that is by itself: the first of `seeds` that belongs to another cluster.
+pub async fn find_strangers(
+    seeds: &[String],
+    introduction: &Introduction,
+    membership: &Membership,
+    me: &Member,
+) -> Option<ClusterClaim> {
+    let greeting = introduction.hello_as(Some(membership.cluster), Some(me));
+    for seed in seeds {
+        if let Ok(Err(error)) = timeout(LOOK_TIMEOUT, dial(seed, &greeting)).await
+            && error.kind() == STRANGER
+        {
+            return Some(ClusterClaim {
+                at: seed.clone(),
+                clusters: error.to_string(),
+            });
+        }
+    }
+    None
+}
+
+/// Dials every address where a missing member may be. A member that answers learns where this node is, and says where it
+/// knows the others to be. Returns whether any did.
+///
+/// One answer is not enough: after a move, members may have met in several groups.
+pub async fn search(introduction: &Introduction, node: &Node) -> bool {
+    // The whole list: a name that led to this node at its start may lead to others too, or by now.
+    let join = introduction.policy.settings.config().join.clone();
+    let names = node.members.addresses_to_search(&join);
+    let searches = names.iter().map(|name| search_at(name, introduction, node));
+    join_all(searches).await.contains(&true)
+}
+
+/// Dials all addresses that `name` has now.
+async fn search_at(name: &str, introduction: &Introduction, node: &Node) -> bool {
+    let Ok(Ok(addresses)) = timeout(DIAL_TIMEOUT, lookup_host(name)).await else {
+        tracing::debug!(%name, "not resolved");
+        return false;
+    };
+    let greeting = &introduction.hello(node);
+    let dials = addresses.map(|address| async move {
+        match timeout(DIAL_TIMEOUT, dial(&address.to_string(), greeting)).await {
+            Ok(Ok(welcome)) => {
+                node.members.welcomed(&welcome.membership, welcome.former);
+                return true;
+            }
+            Ok(Err(error)) if error.kind() == DISMISSED => node.members.dismiss(&error.to_string()),
+            Ok(Err(error)) => tracing::debug!(%address, %error, "no member found"),
+            Err(_) => tracing::debug!(%address, "no member found in time"),
+        }
+        false
+    });
+    join_all(dials).await.contains(&true)
+}
+
+/// Searches for missing members for as long as the process runs. A node that never had peers may instead be set to join
+/// a cluster that was down when it started.
+pub async fn keep_searching(seeds: Seeds, introduction: Introduction, current: CurrentNode) {
+    let mut searched = Instant::now();
+    loop {
+        sleep(SEARCH_PAUSE.0).await;
+        let node = current.get();
+        if node.sees_nobody() || searched.elapsed() >= SEARCH_PAUSE.1 {
+            search(&introduction, &node).await;
+            searched = Instant::now();
+        }
+        if node.coordinator.view.load().is_alone()
+            && let Some(me) = node.member()
+            && let Some(claim) =
+                find_strangers(&seeds.others, &introduction, &node.membership(), &me).await
+        {
+            introduction.claims.make(claim);
+        }
+    }
+}
