@@ -92,6 +92,8 @@ pub struct Faults {
     pub rollbacks: bool,
     /// Now and then all nodes crash at once.
     pub blackouts: bool,
+    /// Nodes dial addresses, and return from crashes at those of others.
+    pub moves: bool,
     /// How many sources of cuts.
     pub cuts: usize,
     /// How many sources of pauses.
@@ -203,6 +205,7 @@ impl SimConfig {
         .with_large_values(rng)
         .with_drift(rng)
         .with_shortage(rng)
+        .with_moves(rng)
     }
 
     /// Gives the second database an N of its own in a part of the runs, without taking anything from the stream of chance that
@@ -305,6 +308,13 @@ impl SimConfig {
         if rng.chance(0.2) && !self.is_calm() {
             self.faults.shortage = [0.02, 0.1, 0.3][rng.below(3) as usize];
         }
+        self
+    }
+
+    /// In some clusters whose nodes crash, addresses change hands.
+    fn with_moves(mut self, rng: &Rng) -> SimConfig {
+        let mut rng = Rng::new(rng.clone().next_u64() ^ 0xadd2);
+        self.faults.moves = self.faults.crashes > 0 && rng.chance(0.25);
         self
     }
 
@@ -547,6 +557,7 @@ impl Faults {
             slow_disks: rng.chance(0.4),
             sick_disks: rng.chance(0.4),
             shortage: 0.0,
+            moves: false,
         }
     }
 }

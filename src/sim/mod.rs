@@ -13,6 +13,7 @@
 //!
 //! Deliberately absent: sockets, threads, RESP, and real disks; processes are tested elsewhere.
 
+mod addresses;
 mod ambush;
 pub mod assertions;
 pub mod check;

@@ -75,6 +75,9 @@ pub fn unleash(world: &Arc<World>) -> JoinSet<()> {
         sources.spawn(source().snapshots());
     }
     (0..world.config.operators.count).for_each(|_| drop(sources.spawn(source().operate())));
+    if world.config.faults.moves {
+        sources.spawn(source().moves());
+    }
     sources
 }
 

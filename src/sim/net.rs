@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use super::addresses::Addresses;
 use super::config::Weather;
 use super::env::SimEnv;
 use super::loans::show_delta;
@@ -52,6 +53,7 @@ type Answered = Result<Response, CallError>;
 pub struct Net {
     /// The observer of all deltas and batches.
     pub oracle: Arc<Mutex<Oracle>>,
+    pub(super) addresses: Mutex<Addresses>,
     plant: Option<Plant>,
     began: Instant,
     state: Mutex<State>,
@@ -77,6 +79,8 @@ struct State {
 /// A node as the network knows it.
 #[derive(Default)]
 struct Host {
+    /// Where it listens for peers.
+    address: Option<String>,
     life: u64,
     up: Option<(Arc<Node>, Arc<SimEnv>)>,
     /// While it is paused: what waits for it.
@@ -140,6 +144,7 @@ impl Net {
         };
         Arc::new(Net {
             oracle,
+            addresses: Mutex::default(),
             plant,
             began: Instant::now(),
             state: Mutex::new(state),
@@ -177,13 +182,32 @@ impl Net {
 
     /// A node begins life number `life`.
     pub fn up(&self, (id, life): NodeLife, node: Arc<Node>, env: Arc<SimEnv>) {
+        let address = node.member().map(|member| member.peer_addr());
         let mut state = self.state.lock();
         let host = state.hosts.entry(id).or_default();
+        host.address = address;
         (host.life, host.up) = (life, Some((node, env)));
+    }
+
+    /// The node that listens at `address`, if `from` can connect to it.
+    pub(super) fn listener(&self, from: NodeId, address: &str) -> Option<(Arc<Node>, Arc<SimEnv>)> {
+        let state = self.state.lock();
+        let listens = |host: &Host| host.up.is_some() && host.address.as_deref() == Some(address);
+        let (to, host) = state.hosts.iter().find(|(_, host)| listens(host))?;
+        let is_open = |way| {
+            state
+                .links
+                .get(&way)
+                .is_none_or(|link| link.cuts.is_empty())
+        };
+        host.up
+            .clone()
+            .filter(|_| is_open((from, *to)) && is_open((*to, from)))
     }
 
     /// A node ends: what it was asked is never answered, what it asked is never heard.
     pub fn down(&self, id: NodeId) {
+        self.addresses.lock().close_links_to(id);
         let mut state = self.state.lock();
         if let Some(host) = state.hosts.get_mut(&id) {
             (host.up, host.paused) = (None, None);
@@ -291,6 +315,9 @@ impl Net {
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Answered> {
+        let Some(to) = self.addresses.lock().route(from.0, to) else {
+            return ready(Err(CallError::NotSent)).boxed();
+        };
         let mut state = self.state.lock();
         let Some(to_life) = state.both_up(from, to) else {
             return ready(Err(CallError::NotSent)).boxed();

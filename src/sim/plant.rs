@@ -168,6 +168,8 @@ plants! {
     PauseUnnoticed,
     /// Leases are not given up at a change of layout, and last for good.
     LeaseKeptOverLayouts,
+    /// A welcome names the member that was dialled, whichever node sends it.
+    AddressTakenForMember,
 }
 
 impl Plant {
@@ -528,6 +530,7 @@ impl Plant {
             | Plant::ClockAfterTrees => strict && ambushes > 0,
             Plant::TwoCoordinators => strict && config.contended && cuts + ambushes > 0,
             Plant::RepairByTime => strict,
+            Plant::AddressTakenForMember => config.faults.moves,
             _ => true,
         }
     }

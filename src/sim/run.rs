@@ -104,6 +104,13 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
         // A command that is refused shows no bug.
         config.faults.shortage = 0.0;
     }
+    if choice
+        .plant
+        .is_some_and(|it| it != Plant::AddressTakenForMember)
+    {
+        // Other plants do not see the members and layouts that a handshake brings.
+        config.faults.moves = false;
+    }
     if choice.alike {
         config = config.alike();
     }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use super::addresses::{Dialler, HOST};
 use super::config::{SimConfig, Weather};
 use super::disk::{self, SimDisk};
 use super::env::{Pace, SimEnv, WallClock};
@@ -291,6 +292,9 @@ impl World {
         }
         if self.plant == Some(Plant::LeaseKeptOverLayouts) {
             env.spawn(Box::pin(super::leases::keep_over_layouts(node.clone())));
+        }
+        if self.config.faults.moves {
+            Dialler::start(self, &node, &env);
         }
         self.net.up(life, node.clone(), env);
         node.start();
@@ -634,11 +638,11 @@ impl World {
             id: self.id(at),
             incarnation: life,
             name: format!("n{at}"),
-            host: "sim".into(),
+            host: HOST.into(),
             port: 1,
             cluster_port: 0,
             tls_port: 0,
-            peer_port: 2,
+            peer_port: self.net.addresses.lock().port(at, life),
             zone: if self.config.zones == 0 {
                 String::new()
             } else {

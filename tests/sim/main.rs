@@ -17,6 +17,7 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+mod addresses;
 mod assertions;
 mod campaign;
 mod catch_up;

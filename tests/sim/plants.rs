@@ -37,6 +37,7 @@ fn proof(plant: Plant) -> Proof {
         Plant::BatchUnapplied => Both(quorums::one_owner_acknowledges_many_writes),
         Plant::ClearUnheard => Both(quorums::the_coordinator_dies_after_a_flush),
         Plant::OneNForAll => Both(quorums::a_sole_owner_dies),
+        Plant::AddressTakenForMember => Both(quorums::an_owner_returns_at_the_address_of_another),
         Plant::RowsWithoutDeletions => Scenario(deposal::a_deposed_coordinator_reads),
 
         Plant::WipeUnnoticed | Plant::AmnesiaIgnored => Both(amnesia::an_owner_loses_its_disk),

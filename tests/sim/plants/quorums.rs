@@ -116,3 +116,25 @@ pub fn a_sole_owner_dies(trial: Trial) -> Verdict {
         outlives(&cluster, written, 1).await
     })
 }
+
+/// All owners die. One returns at the address of another, takes writes if it can, and dies. Then the two others return.
+pub fn an_owner_returns_at_the_address_of_another(trial: Trial) -> Verdict {
+    simulate(async {
+        let mut config = without_syncs(3);
+        config.faults.moves = true;
+        let cluster = trial.start(config).await;
+        assert_eq!(cluster.ask(0, STRICT, "SET k old").await, Reply::ok());
+        sleep(Duration::from_secs(2)).await;
+        (0..3).for_each(|place| cluster.kill(place));
+        cluster
+            .world
+            .swap_addresses(cluster.order[0], cluster.order[1]);
+        cluster.revive(0);
+        sleep(Duration::from_secs(8)).await;
+        let is_acknowledged = cluster.ask(0, STRICT, "SET k new").await == Reply::ok();
+        cluster.kill(0);
+        (1..3).for_each(|place| cluster.revive(place));
+        cluster.insist(2, STRICT, "GET k").await;
+        reads_show(&cluster, &bulk(if is_acknowledged { "new" } else { "old" })).await
+    })
+}

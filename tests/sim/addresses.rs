@@ -1,0 +1,128 @@
+//! Addresses that change hands: see rule 15 (identity).
+//!
+//! `REDYNAMO_MOVING_SEEDS=n` runs n seeds with that fault, from `REDYNAMO_FIRST` on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redynamo::base::rng::Rng;
+use redynamo::cluster::Member;
+use redynamo::node::Reception;
+use redynamo::peer::Objection;
+use redynamo::resp::Reply;
+use redynamo::sim::world::Crash;
+use redynamo::sim::{SimConfig, World};
+use tokio::time::sleep;
+
+use super::campaign::{run_seed, tell};
+use super::plants::search::is_cheap;
+use super::ranked::bulk;
+use super::scenarios::{config, send, started};
+use super::{number, simulate};
+
+/// A cluster whose nodes dial addresses, and have no `join` list.
+async fn dialling(nodes: usize) -> Arc<World> {
+    let mut config = config(nodes, 3, 1);
+    config.faults.moves = true;
+    let world = started(config, 1).await;
+    assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+    for at in 0..nodes {
+        // As a process does at its start.
+        world.node(at).unwrap().0.members.keep_membership();
+    }
+    world
+}
+
+/// Stops all nodes, and swaps these pairs of addresses.
+fn move_all(world: &World, swaps: &[(usize, usize)]) {
+    (0..world.len()).for_each(|at| world.crash(at, Crash::Stop));
+    for (one, other) in swaps {
+        world.swap_addresses(*one, *other);
+    }
+}
+
+async fn assert_heals(world: &World) {
+    assert!(
+        world.settled(Duration::from_secs(30)).await,
+        "{}",
+        world.unready()
+    );
+    assert_eq!(send(world, 1, "GET k").await, bulk("v"));
+    assert_eq!(world.oracle.lock().violations().first(), None);
+}
+
+#[test]
+fn every_permutation_of_addresses_heals_without_a_join_list() {
+    for (nodes, permutations) in [(2, 2), (3, 6), (4, 24)] {
+        simulate(async {
+            let world = dialling(nodes).await;
+            for n in 0..permutations {
+                let swaps = [(1, n % 2), (2, n / 2 % 3), (3, n / 6)];
+                move_all(&world, &swaps[..nodes - 1]);
+                for at in 0..nodes {
+                    world.start(at);
+                    sleep(Duration::from_millis(world.below(2) * 300)).await;
+                }
+                assert_heals(&world).await;
+            }
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn nodes_that_all_move_to_new_addresses_meet_once_the_join_list_leads_to_one() {
+    simulate(async {
+        let world = dialling(3).await;
+        move_all(&world, &[(0, 3), (1, 4), (2, 5)]);
+        world.start_all();
+        assert!(!world.settled(Duration::from_secs(5)).await);
+        world.set_join_list([2]);
+        assert_heals(&world).await;
+        world.end();
+    });
+}
+
+/// A machine that vanishes closes no connection, so its peers take its node for live a little longer.
+#[test]
+fn a_node_at_a_new_address_is_dismissed_only_if_its_id_answers_at_the_old_one() {
+    simulate(async {
+        let world = started(config(3, 3, 1), 1).await;
+        let members = world.node(0).unwrap().0.members.clone();
+        let moved = Member {
+            incarnation: 2,
+            peer_port: 77,
+            ..world.node(1).unwrap().0.member().unwrap()
+        };
+        let admit = || members.admit(moved.clone(), false);
+        assert!(matches!(admit().await, Ok(Reception::Dismissed(_))));
+        world.set_paused(1, true);
+        assert!(matches!(
+            admit().await,
+            Err(Objection::MayRunElsewhere { .. })
+        ));
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(admit().await, Ok(Reception::Known(1)));
+        world.end();
+    });
+}
+
+#[test]
+fn promises_hold_in_seeds_whose_addresses_change_hands() {
+    let wanted = number("REDYNAMO_MOVING_SEEDS");
+    let suits = |seed: &u64| {
+        let config = SimConfig::draw(&mut Rng::new(*seed));
+        config.faults.moves && (wanted.is_some() || is_cheap(&config))
+    };
+    let seeds = (number("REDYNAMO_FIRST").unwrap_or(0)..).filter(suits);
+    let (mut moves, mut failed) = (0, Vec::new());
+    for seed in seeds.take(wanted.unwrap_or(4) as usize) {
+        let report = run_seed(seed, None);
+        moves += report.faults.get("addresses change hands").unwrap_or(&0);
+        if !report.violations.is_empty() {
+            tell(&report, 10);
+            failed.push(seed);
+        }
+    }
+    assert!(moves > 0 && failed.is_empty(), "seeds {failed:?}");
+}
