@@ -52,6 +52,15 @@ groups:
           description: A write or a sync has failed, or the disk is full. Others coordinate in its place.
           runbook_url: http://localhost:9090/user/RedynamoStoreFailed.md
 
+      - alert: RedynamoDataDamaged
+        expr: redynamo_damaged{job="redynamo"} > 0 or increase(redynamo_damage_found_total{job="redynamo"}[15m]) > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data on its disk"
+          description: The node replaces it with the copies of other owners, if there are any. Its disk may be failing.
+          runbook_url: http://localhost:9090/user/RedynamoDataDamaged.md
+
       - alert: RedynamoDiskNearlyFull
         expr: >-
           redynamo_disk_free_bytes{job="redynamo"} < 2 * redynamo_disk_free_limit_bytes{job="redynamo"}

@@ -136,6 +136,19 @@ tests:
         exp_samples:
           - {labels: '{alertname="RedynamoCertificateExpiring", instance="a:1"}', value: 1}
 
+  - name: damage that was repaired between two scrapes, and damage that stays
+    interval: 30s
+    input_series:
+      - {series: 'redynamo_damage_found_total{job="redynamo", instance="a:1"}', values: "0x10 1x60"}
+      - {series: 'redynamo_damaged{job="redynamo", instance="b:1"}', values: "0x10 1x60"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS)', eval_time: 4m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 7m, exp_samples: [{labels: '{}', value: 2}]}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="RedynamoDataDamaged", instance="b:1"}', value: 1}
+
   - name: a comparison that missed rows
     interval: 30s
     input_series:

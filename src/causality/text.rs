@@ -77,6 +77,8 @@ pub struct Paged {
     pub has_pages: bool,
     /// Whether it may have rows of sectors.
     pub has_sectors: bool,
+    /// Whether all its bytes were written, so that a gap is damage and not zeros. Version 0.2 ignores this, and clears it.
+    pub is_dense: bool,
     /// Its parts that lie in blobs, ascending.
     pub extents: Vec<Extent>,
 }
@@ -175,6 +177,11 @@ impl Text {
             LargeText::Paged(paged) => Some(paged),
             _ => None,
         }
+    }
+
+    /// Whether it is whole or open.
+    pub fn is_at_hand(&self) -> bool {
+        matches!(self.large(), None | Some(LargeText::Open(_)))
     }
 
     /// The patch that it is, if it is one.
@@ -389,6 +396,7 @@ impl Paged {
             len: 0,
             has_pages: false,
             has_sectors: false,
+            is_dense: true,
             extents: Vec::new(),
         }
     }
@@ -396,7 +404,11 @@ impl Paged {
     fn put(&self, out: &mut impl BufMut) {
         out.put_u64(self.id);
         put_varint(out, self.len as u64);
-        out.put_u8(u8::from(self.has_pages) | u8::from(self.has_sectors) << 1);
+        out.put_u8(
+            u8::from(self.has_pages)
+                | u8::from(self.has_sectors) << 1
+                | u8::from(self.is_dense) << 2,
+        );
         put_varint(out, self.extents.len() as u64);
         for Extent { offset, len, blob } in &self.extents {
             put_varint(out, *offset as u64);
@@ -419,6 +431,7 @@ impl Paged {
             len,
             has_pages: rows & 1 != 0,
             has_sectors: rows & 2 != 0,
+            is_dense: rows & 4 != 0,
             extents: extents.collect::<Decoded<_>>()?,
         })
     }

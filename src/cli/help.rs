@@ -71,6 +71,7 @@ pages!(
     "RedynamoCertificateExpiring",
     "RedynamoClockSkew",
     "RedynamoCompactionBacklog",
+    "RedynamoDataDamaged",
     "RedynamoDiskNearlyFull",
     "RedynamoFileDescriptors",
     "RedynamoHintsPilingUp",

@@ -14,6 +14,7 @@ pub mod import;
 pub mod local;
 pub mod orders;
 pub mod ping;
+mod scrub;
 pub mod secrets;
 pub mod survey;
 pub mod top;

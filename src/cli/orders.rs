@@ -90,6 +90,11 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
         "Restore a backup into a new cluster, or write its missing keys anew",
     ),
     (
+        "scrub",
+        "",
+        "Have every node check all its stored data; exit code 1 if damage is left",
+    ),
+    (
         "sync",
         "[now]",
         "Show when replicas were compared, or have them compared now",
@@ -198,6 +203,12 @@ impl Order {
                     sleep(LOOK).await;
                 }
             }
+            ["scrub"] => {
+                let (nodes, is_intact) = super::scrub::run(entrance, client).await?;
+                self.show(&nodes);
+                Ok(is_intact)
+            }
+            ["scrub", ..] => Err(io::Error::other("redynamo scrub")),
             ["layout", "commit"] => {
                 self.change(
                     client,

@@ -384,6 +384,8 @@ const DATA: &[Directive] = &[
     ),
     ours("disk-stall-timeout", int(0, INT), "30", Live)
         .doc("Seconds without progress of a write after which the disk is taken for broken. 0: never."),
+    ours("scrub-interval", int(0, INT), "604800", Live)
+        .doc("Seconds between two scrubs, which read all stored data in the background to find damage. 0: only on request."),
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
         .reload(Reload::Memory)
         .doc("Memory of the process, 128mb at least; the data is on disk, never evicted. 0: a quarter of what there is."),

@@ -97,6 +97,8 @@ pub struct Config {
     pub disk_free_min: u64,
     /// How long a write may make no progress; `None`: for ever.
     pub disk_stall_timeout: Option<Duration>,
+    /// The time between two scrubs; none if they run only on request.
+    pub scrub_interval: Option<Duration>,
     /// Bytes for the cache of rows; `None`: chosen from the machine's memory.
     pub maxmemory: Option<u64>,
     /// Memory for large requests and replies, in bytes; none: chosen by the machine's.
@@ -258,6 +260,7 @@ impl Config {
             dir: directory(values)?,
             fsync: Fsync::from_text(values.named("appendfsync")),
             disk_free_min: values.number("disk-free-min")?,
+            scrub_interval: values.seconds("scrub-interval")?,
             disk_stall_timeout: values.seconds("disk-stall-timeout")?,
             max_in_flight: Some(values.number("max-in-flight")?).filter(|bytes| *bytes > 0),
             maxmemory: Some(values.number("maxmemory")?).filter(|bytes| *bytes > 0),

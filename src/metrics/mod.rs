@@ -295,6 +295,10 @@ counts! {
     PEER_OUTPUT_BYTES = "redynamo_peer_output_bytes_total", "Bytes sent to other nodes.";
     TRANSFER_BYTES = "redynamo_transfer_bytes_total", "Bytes of large values and messages that other nodes fetched in parts.";
     STORE_RECOVERIES = "redynamo_store_recoveries_total", "Times that a store which had failed was opened again.";
+    DAMAGE_FOUND = "redynamo_damage_found_total", "Files and large values that a read or a scrub found damaged.";
+    VALUES_REPAIRED = "redynamo_values_repaired_total", "Damaged large values that were replaced with the copy of another owner.";
+    STORES_REPLACED = "redynamo_stores_replaced_total", "Times that a damaged store was set aside, to be refilled from the other owners.";
+    SCRUBBED_BYTES = "redynamo_scrubbed_bytes_total", "Stored bytes that were read to check them.";
     LOG_LINES_LEFT_OUT = "redynamo_log_lines_left_out_total", "Lines that were not logged, since there were too many of their kind.";
     CLOCK_SKEW_REJECTED = "redynamo_clock_skew_rejected_total", "Stamps of peers that lay too far ahead to be learned from.";
 }
@@ -364,6 +368,7 @@ families! {
     FOREGROUND_LIMIT: Gauge = "redynamo_foreground_limit_p99_seconds" [], "What background work leaves to the foreground; 0 if that is not known.";
     COUNTED: Gauge = "redynamo_counted" [], "1 if this node counts in quorums: it has lost nothing and its store takes writes.";
     AMNESIAC: Gauge = "redynamo_amnesiac" [], "1 if this node may have lost what it acknowledged and has not caught up yet.";
+    DAMAGED: Gauge = "redynamo_damaged" [], "Damaged files and large values that are not replaced yet. A store that is being refilled counts as one.";
     ALONE: Gauge = "redynamo_alone" [], "1 if there are other members and this node reaches none of them.";
     HINTS_PENDING: Gauge = "redynamo_hints_pending" ["node"], "Changes kept for another node that is, or was, away.";
     HINTS_BYTES: Gauge = "redynamo_hints_bytes" ["node"], "Bytes of changes kept for another node.";

@@ -618,12 +618,14 @@ impl View<'_> {
     }
 }
 
-/// What is to be seen of rows.
+/// What is to be seen of rows, up to the first error: behind it the store would leave rows out.
 fn elements(
     rows: CellScroll,
     held: HeldKind,
     now: u64,
 ) -> impl Iterator<Item = Result<Element, Fault>> + Send {
+    let mut has_failed = false;
+    let rows = rows.take_while(move |row| !std::mem::replace(&mut has_failed, row.is_err()));
     rows.filter_map(move |row| match row {
         Ok((row, cell)) => Some(Ok(Element {
             name: RowKey::element_of(&row),

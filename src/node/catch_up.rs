@@ -385,8 +385,11 @@ impl CatchUp {
                     .and_then(|heard| heard.get(id))
             };
             let is_there = |id: &&NodeId| **id != self.core.me && view.nodes.contains_key(id);
-            owners.iter().filter(|id| heard(id) == Some(&true)).count() >= need
-                || owners.iter().filter(is_there).all(|id| heard(id).is_some())
+            let votes = owners.iter().filter(|id| heard(id) == Some(&true)).count();
+            // Owners that have all set their stores aside must not agree that there was nothing.
+            let has_source = votes > 0 || !self.core.replica().damage().is_refilling();
+            has_source
+                && (votes >= need || owners.iter().filter(is_there).all(|id| heard(id).is_some()))
         };
         let kinds = |partition| self.core.coordinator.terms.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {

@@ -18,6 +18,7 @@ mod lines;
 mod loops;
 mod membership;
 mod missed_updates;
+mod replacement;
 mod resign;
 mod rows;
 mod shared;
@@ -38,6 +39,7 @@ pub use self::handoff::Handoff;
 pub use self::layout::{LayoutChanges, LayoutError, Transfer, Wish};
 pub use self::loops::Chores;
 pub use self::membership::{MEMBERSHIP_KEY, Members, Reception};
+pub use self::replacement::{StoreKept, check_other_owners};
 pub use self::shared::NodeCore;
 pub use self::watch::Liveness;
 

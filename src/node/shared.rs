@@ -83,7 +83,10 @@ impl NodeCore {
     /// Whether it holds what its partitions' owners should, and its store takes writes: whether it may coordinate.
     pub fn is_ready(&self) -> bool {
         let may = self.ready.load(Ordering::Relaxed) && !self.resignation.is_given();
-        may && self.replica().intake().takes(Intake::All)
+        // Its peers coordinate for a node with a damaged table, and do not rely on its copies.
+        let is_damaged =
+            self.replica().damage().concerns_store() && !self.coordinator.view.load().is_alone();
+        may && !is_damaged && self.replica().intake().takes(Intake::All)
     }
 
     /// How this node is, for its peers.

@@ -435,7 +435,7 @@ fn check_end(store: &dyn Store, mark: &Mark) -> Result<(), StoreError> {
     match store.get(Space::Node, LAST_KEY)?.as_deref() {
         Some(last) if last == mark.ceiling.to_be_bytes() => Ok(()),
         _ => Err(StoreError::Damaged(
-            "rows are missing that were there when the node stopped".into(),
+            "rows are missing that were there when the node stopped, at the end of the last segment in journal/".into(),
         )),
     }
 }

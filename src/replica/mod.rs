@@ -27,6 +27,7 @@ mod hints;
 mod identity;
 mod intake;
 mod long_work;
+mod mending;
 mod new_siblings;
 mod open;
 mod outcome;
@@ -68,6 +69,7 @@ pub use self::hints::{Hint, HintStats, Hints};
 pub use self::identity::{Identity, LAST_KEY};
 pub use self::intake::{Intake, IntakeGate};
 pub use self::long_work::{LongWork, ROW_BYTES};
+pub use self::mending::LargeRows;
 pub use self::new_siblings::NewSiblings;
 pub use self::open::{Options, ReplicaOpenError};
 pub use self::pages::load_stored;
@@ -96,7 +98,7 @@ pub use self::sync::range_digests::{
 pub use self::sync::region_snapshot::Snapshot;
 pub use self::sync::weight::{ROW_COST, weigh};
 pub use self::tap::{Tap, TapError, Taps};
-pub use self::terms::TermTable;
+pub use self::terms::{TERM_KEYS, TermTable};
 
 /// This node's data: rows, and the parts that guard and observe their changes.
 ///

@@ -85,10 +85,16 @@ impl Replica {
         let given = Circumstances {
             fresh: options.fresh_actor,
             has_rows,
-            returning: options.returning,
+            returning: options.returning || store.damage().is_refilling(),
             synced: options.sync == SyncPolicy::Always,
         };
         let identity = Arc::new(Identity::take_up(store.clone(), given)?);
+        if store.damage().has_lost_end() {
+            tracing::warn!(
+                "The last write in the journal cannot be read: this node catches up with the others first"
+            );
+            identity.take_actor(options.fresh_actor, true)?;
+        }
         // A killed process may have left unsynced commits, and nothing later would sync them.
         store.sync()?;
         let committer = Committer::new(store.clone(), options.sync)?;

@@ -19,6 +19,8 @@ use crate::storage::{Change, Space, Store, StoreError, Ticket};
 /// What keys of terms begin with, in [`Space::Node`]; the partition follows.
 const PREFIX: &[u8] = b"term";
 const END: &[u8] = b"tern";
+/// The range of those keys.
+pub const TERM_KEYS: std::ops::Range<&[u8]> = PREFIX..END;
 
 /// The latest term of every partition.
 pub struct TermTable {

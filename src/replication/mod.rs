@@ -18,6 +18,7 @@ pub mod access;
 pub mod blocking;
 mod change_stream;
 mod clears;
+mod detour;
 pub mod export;
 mod finished;
 mod large;

@@ -136,8 +136,17 @@ impl Coordinator {
                 None => self.keys_of(&task).for_each(note),
             }
         }
+        if view.is_sole(region) || task.hops > MAX_HOPS {
+            self.start_here(&view, region, task)
+        } else {
+            self.with_detour(region, task, |task| self.start_here(&view, region, task))
+        }
+    }
+
+    #[inline]
+    fn start_here(self: &Arc<Self>, view: &ClusterView, region: Region, task: Task) -> Started {
         match task.spec.run {
-            Handler::Read(read) => self.start_read(&view, region, task, read),
+            Handler::Read(read) => self.start_read(view, region, task, read),
             Handler::Write(_) if self.feeds.gate.is_closed() => {
                 let this = self.clone();
                 Started::Later(Box::pin(async move {
@@ -147,7 +156,7 @@ impl Coordinator {
             }
             Handler::Write(write) => self
                 .waiters
-                .serving(task, |task| self.start_write(&view, region, task, write)),
+                .serving(task, |task| self.start_write(view, region, task, write)),
             _ => Started::Done(Finished::not_done("this command concerns no key")),
         }
     }
@@ -189,7 +198,7 @@ impl Coordinator {
         if task.quorum.insists && task.spec.flags.has(Flags::WRITE) {
             return self.send_idempotent_write(region, task).await;
         }
-        self.send(region, task).await
+        self.send(region, task, None).await
     }
 
     /// Sends a write to its coordinator, and to the next one if that falls silent.
@@ -204,7 +213,7 @@ impl Coordinator {
                 idempotency_id: Some(idempotency_id),
                 ..task.clone()
             };
-            let finished = self.clone().send(region, sent).await;
+            let finished = self.clone().send(region, sent, None).await;
             // After a silence, a refusal does not say that the earlier attempt was not done.
             let is_open =
                 finished.outcome == SILENT || idempotency_id.again && finished.lacked_replicas();
@@ -219,8 +228,13 @@ impl Coordinator {
         }
     }
 
-    /// Tries the coordinator, then the rest of the preference list.
-    async fn send(self: Arc<Self>, region: Region, task: Task) -> Finished {
+    /// Tries the coordinator, then the rest of the preference list; or `only` one node.
+    pub(super) async fn send(
+        self: Arc<Self>,
+        region: Region,
+        task: Task,
+        only: Option<NodeId>,
+    ) -> Finished {
         metrics::FORWARDS.increment();
         let hops = task.hops.saturating_add(1);
         if hops > 1 {
@@ -236,7 +250,10 @@ impl Coordinator {
         let mut tried: SmallVec<[NodeId; 4]> = SmallVec::new();
         let mut refused = None;
         let misanswered = || Finished::unknown("the coordinator answered something else");
-        while let Some(node) = self.next_to_try(region, &task, &tried) {
+        while let Some(node) = match only {
+            Some(node) => tried.is_empty().then_some(node),
+            None => self.next_to_try(region, &task, &tried),
+        } {
             if node == self.view.load().me {
                 return Box::pin(self.run(Task {
                     hops: MAX_HOPS,

@@ -7,7 +7,10 @@
 //! and sockets.
 //!
 //! A collection is read from a snapshot, without its region's lock. Since the count is sent first, a failed read must
-//! close the connection. XREADGROUP is never streamed: it writes a row for each entry.
+//! close the connection, unless the reply can be [resumed](Long::resume_from).
+//! XREADGROUP is never streamed: it writes a row for each entry.
+
+mod resume;
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,6 +19,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
+use self::resume::Resume;
 use super::encode::{Protocol, encode, encode_head, encode_pair};
 use super::reply::Reply;
 use crate::base::headroom::{HEADROOM, NoHeadroom};
@@ -51,6 +55,7 @@ struct Rest {
     items: Items,
     /// Brings what follows them.
     more: Option<More>,
+    resume: Option<Box<Resume>>,
 }
 
 /// Elements in order. An error among them says that they cannot be read to their end.
@@ -163,6 +168,7 @@ impl Long {
                 left: 0,
                 items: Box::new(items),
                 more: None,
+                resume: None,
             },
         )
     }
@@ -182,6 +188,7 @@ impl Long {
                 left: count,
                 items,
                 more: Some(Box::new(more)),
+                resume: None,
             },
         )
     }
@@ -196,6 +203,11 @@ impl Long {
     /// The kind of aggregate that the elements form.
     pub fn shape(&self) -> ReplyShape {
         self.shape
+    }
+
+    /// If an element cannot be read, the rest comes from `second`: another node's reply to the same command.
+    pub fn resume_from(&self, second: BoxFuture<'static, Option<Reply>>) {
+        self.rest.lock().resume = Some(Resume::new(second));
     }
 
     /// Whether some elements have to be fetched from elsewhere.
@@ -257,12 +269,19 @@ impl Long {
         while left > 0 {
             match (rest.items.next(), &mut rest.more) {
                 (Some(Reply::Error(why)), _) => {
-                    return Err(Broken(String::from_utf8_lossy(&why).into_owned()));
+                    let Some(resume) = rest.resume.take() else {
+                        return Err(Broken(String::from_utf8_lossy(&why).into_owned()));
+                    };
+                    rest.items = Box::new(std::iter::empty());
+                    rest.more = Some(resume.into_more(left, Reply::Error(why)));
                 }
                 (Some(item), _) => {
                     let Some(after) = left.checked_sub(self.shape.size_of(&item)) else {
                         return Err(Broken("it is longer than was said".into()));
                     };
+                    if let Some(resume) = &mut rest.resume {
+                        resume.sent.add(&item);
+                    }
                     let wanted = take(item, left);
                     left = after;
                     rest.left = left;

@@ -12,8 +12,8 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
 use crate::storage::{
-    Batch, Blobs, Durability, Fingerprint, Frozen, Scroll, Space, Staged, Store, StoreError,
-    StoreUsage, Visitor,
+    Batch, Blobs, Damage, Durability, Fingerprint, Frozen, Scroll, Space, Staged, Store,
+    StoreError, StoreUsage, Visitor,
 };
 
 /// How often to look whether calls under way have ended.
@@ -139,6 +139,16 @@ impl Store for ClosableStore {
 
     fn blobs(&self) -> Arc<dyn Blobs> {
         self.blobs.clone()
+    }
+
+    fn damage(&self) -> Arc<Damage> {
+        self.with(|store| Ok(store.damage())).unwrap_or_default()
+    }
+
+    fn begin_flush(&self) {
+        if let Some(store) = self.inner.load().as_ref() {
+            store.begin_flush();
+        }
     }
 
     fn is_ready(&self) -> bool {

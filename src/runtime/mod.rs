@@ -15,6 +15,7 @@ pub mod env;
 mod files;
 mod founding;
 mod guard;
+mod healing;
 mod keeper;
 pub mod lifeline;
 mod links;
@@ -41,6 +42,7 @@ use tokio::time::{sleep, timeout};
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
 use self::founding::{Claims, ClusterClaim, Halt, Seeds};
+use self::healing::{give_up_store, unreadable};
 use self::keeper::{Ended, Keeper, OpenStore};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
@@ -61,7 +63,9 @@ use crate::server::memory_shares::MemoryShares;
 use crate::server::rename::Renames;
 use crate::server::{self, Server};
 use crate::storage::format::BACKUPS;
-use crate::storage::{Committer, DiskOptions, DiskStore, Space, Store, StoreError, SyncPolicy};
+use crate::storage::{
+    Committer, DiskOptions, DiskStore, OpenError, Space, Store, StoreError, SyncPolicy,
+};
 
 /// The key in [`Space::Node`] under which the node's id is stored.
 const NODE_ID_KEY: &[u8] = b"id";
@@ -119,8 +123,21 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
         .iter()
         .for_each(|doubt| tracing::warn!("{doubt}"));
     assertions::set_up(&config);
-    let renames = Renames::of(settings.renamed_commands()).map_err(StartError)?;
     lower_maxclients(&settings);
+    // Shared, so that a signal during the first attempt ends the second.
+    let stop = Arc::new(Notify::new());
+    match attempt(settings.clone(), stop.clone()) {
+        Err(error) if healing::is_start_repeated(&config) => {
+            tracing::error!("{error}");
+            attempt(settings, stop)
+        }
+        ended => ended,
+    }
+}
+
+fn attempt(settings: Arc<Settings>, stop: Arc<Notify>) -> Result<(), StartError> {
+    let config = settings.config();
+    let renames = Renames::of(settings.renamed_commands()).map_err(StartError)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.io_threads.unwrap_or_else(io_threads))
         .enable_all()
@@ -128,9 +145,14 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
         .thread_name("redynamo-io")
         .build()
         .map_err(StartError::because)?;
-    let ended = runtime.block_on(serve(settings, renames));
+    let ended = runtime.block_on(serve(settings, renames, stop));
     // Whatever still runs on these threads has nothing left to say.
-    runtime.shutdown_background();
+    if healing::is_start_repeated(&config) {
+        // The next attempt needs the ports.
+        runtime.shutdown_timeout(HANG_TIMEOUT);
+    } else {
+        runtime.shutdown_background();
+    }
     match ended {
         Ok(()) => Ok(()),
         Err(Halt::Failed(error)) => Err(error),
@@ -163,9 +185,12 @@ fn io_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
-async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), Halt> {
+async fn serve(
+    settings: Arc<Settings>,
+    renames: Option<Renames>,
+    stop: Arc<Notify>,
+) -> Result<(), Halt> {
     let config = settings.config();
-    let stop = Arc::new(Notify::new());
     watch_for_the_end(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
     // The file with the process id may lie in it.
@@ -252,6 +277,7 @@ async fn serve(settings: Arc<Settings>, renames: Option<Renames>) -> Result<(), 
     tokio::spawn(server.clone().watch_slots());
     tokio::spawn(server.clone().finish_orphans());
     tokio::spawn(schedule::run(server.clone()));
+    tokio::spawn(healing::run(server.clone()));
     if let Some(collector) = config.trace_collector.clone() {
         tokio::spawn(server.clone().export_spans(collector));
     }
@@ -407,7 +433,10 @@ fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
         segment_bytes: shares.segment,
         ..DiskOptions::default()
     };
-    let store = DiskStore::open(&config.dir, options).map_err(StartError::because)?;
+    let store = DiskStore::open(&config.dir, options).map_err(|error| match error {
+        OpenError::Damaged { what, .. } => give_up_store(config, what),
+        error => StartError::because(error),
+    })?;
     tracing::info!(
         "Data directory {}: {} bytes on disk",
         config.dir.display(),
@@ -465,27 +494,11 @@ fn replica_over(
     };
     Replica::open(store, options).map_err(|error| match error {
         replica::ReplicaOpenError::Store(error) => unreadable(config, &error),
-        replica::ReplicaOpenError::Damaged(what) => damaged(config, what),
+        replica::ReplicaOpenError::Damaged(what) => give_up_store(config, what),
         error @ replica::ReplicaOpenError::Database(_) => {
             StartError(format!("{}: {error}", config.dir.display()))
         }
     })
-}
-
-/// What the store says of itself, and where it is.
-fn unreadable(config: &Config, error: &StoreError) -> StartError {
-    match error {
-        StoreError::Damaged(what) => damaged(config, what),
-        error => StartError(format!("{}: {error}", config.dir.display())),
-    }
-}
-
-/// The error for damage found at startup, with advice on recovery.
-fn damaged(config: &Config, what: impl fmt::Display) -> StartError {
-    let dir = config.dir.display();
-    StartError(format!(
-        "{dir} is damaged: {what}. Restore all of it from a backup, or move it away: a new node fetches what others have"
-    ))
 }
 
 /// The committer's two threads: one commits, one syncs and tends the store.
@@ -516,13 +529,13 @@ impl Whoami {
             .map_err(|error| unreadable(config, &error))?;
         let id = match stored.as_deref().map(<[u8; 8]>::try_from) {
             Some(Ok(raw)) => NodeId(u64::from_be_bytes(raw)),
-            Some(Err(_)) => return Err(damaged(config, "the node's id cannot be read")),
+            Some(Err(_)) => return Err(give_up_store(config, "the node's id cannot be read")),
             None if store
                 .mark()
                 .map_err(|error| unreadable(config, &error))?
                 .is_some() =>
             {
-                return Err(damaged(
+                return Err(give_up_store(
                     config,
                     "all rows are missing, though it was used before",
                 ));
@@ -591,7 +604,7 @@ async fn members(
     if let Some(raw) = stored {
         let mut reader = crate::base::codec::Reader::new(raw);
         let mut membership = Membership::read(&mut reader)
-            .map_err(|error| damaged(config, format!("the members: {error}")))?;
+            .map_err(|error| give_up_store(config, format!("the members: {error}")))?;
         note_fixed(config, &membership);
         if membership.present().all(|member| member.id == me.id) {
             check_alone(store, config, introduction, &membership, &me, &seeds.others).await?;

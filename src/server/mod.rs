@@ -34,6 +34,7 @@ mod operate;
 pub mod pubsub;
 pub mod rename;
 mod scripts;
+mod scrub;
 pub mod slots;
 pub mod starting;
 #[cfg(test)]
@@ -119,6 +120,8 @@ pub struct Server {
     pub samples: Mutex<Samples>,
     /// The disk as it was last looked at.
     disk: Mutex<DiskSpace>,
+    /// The state of scrubs.
+    pub scrubs: scrub::Scrubs,
     /// When it started.
     pub started: Instant,
     /// 40 hex digits, other ones after each start.
@@ -175,6 +178,7 @@ impl Server {
             stats: Stats::new(),
             samples: Mutex::new(Samples::new()),
             disk: Mutex::default(),
+            scrubs: scrub::Scrubs::default(),
             started: Instant::now(),
             run_id: run_id(),
             shutdown,

@@ -37,6 +37,7 @@ impl Server {
             OperatorRequest::Hints => Ok(self.hints()),
             OperatorRequest::Sync => Ok(self.sync_status()),
             OperatorRequest::Terms(which) => self.terms(*which),
+            OperatorRequest::Scrub { now } => Ok(self.answer_scrub(*now)),
             OperatorRequest::Hot => Ok(self.hot_keys()),
             OperatorRequest::Slow(count) => Ok(self.slow_with_steps(*count)),
             OperatorRequest::SyncOf(partition) => self.sync_of(*partition),

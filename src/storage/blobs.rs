@@ -20,9 +20,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::StoreError;
+use super::damage::is_loss;
 use super::format::sync_dir;
 use super::room::Room;
+use super::{Damage, DamagedPart, StoreError};
 
 const BLOCK: usize = 4096;
 const SUM: usize = 8;
@@ -59,6 +60,7 @@ pub trait BlobWriter: Send {
 pub(super) struct BlobFiles {
     dir: PathBuf,
     bytes: Arc<AtomicU64>,
+    damage: Arc<Damage>,
 }
 
 struct FileWriter {
@@ -74,13 +76,13 @@ struct FileWriter {
 
 impl BlobFiles {
     /// Takes up the blobs in `dir`, which exists.
-    pub fn open(dir: PathBuf) -> io::Result<BlobFiles> {
+    pub fn open(dir: PathBuf, damage: Arc<Damage>) -> io::Result<BlobFiles> {
         let mut bytes = 0;
         for entry in fs::read_dir(&dir)? {
             bytes += entry?.metadata()?.len();
         }
         let bytes = Arc::new(AtomicU64::new(bytes));
-        Ok(BlobFiles { dir, bytes })
+        Ok(BlobFiles { dir, bytes, damage })
     }
 
     /// Bytes of all files.
@@ -135,10 +137,15 @@ impl Blobs for BlobFiles {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        let damaged = |why: &str| StoreError::Damaged(format!("blob {id:016x}: {why}").into());
-        let mut raw = self
-            .read_blocks(id, &range)
-            .map_err(|error| damaged(&error.to_string()))?;
+        let what = |why: &str| format!("{}: {why}", self.path(id).display());
+        let damaged = |why: &str| self.damage.note(DamagedPart::Value(id), what(why));
+        let mut raw = self.read_blocks(id, &range).map_err(|error| {
+            if is_loss(&error) {
+                damaged(&error.to_string())
+            } else {
+                StoreError::Unreachable(what(&error.to_string()).into())
+            }
+        })?;
         let mut len = 0;
         for (at, number) in (0..raw.len())
             .step_by(BLOCK + SUM)
@@ -174,7 +181,7 @@ impl Blobs for BlobFiles {
     }
 
     fn list(&self) -> Result<Vec<u64>, StoreError> {
-        let unread = |error: io::Error| StoreError::Damaged(format!("blobs: {error}").into());
+        let unread = |error: io::Error| StoreError::Unreachable(format!("blobs: {error}").into());
         let mut ids = Vec::new();
         for entry in fs::read_dir(&self.dir).map_err(unread)? {
             let name = entry.map_err(unread)?.file_name();
@@ -249,7 +256,7 @@ mod tests {
     use super::*;
 
     fn written(dir: &tempfile::TempDir, pieces: &[usize]) -> (BlobFiles, Vec<u8>) {
-        let blobs = BlobFiles::open(dir.path().to_owned()).unwrap();
+        let blobs = BlobFiles::open(dir.path().to_owned(), Arc::default()).unwrap();
         let all: Vec<u8> = (0..pieces.iter().sum())
             .map(|at: usize| (at % 251) as u8)
             .collect();

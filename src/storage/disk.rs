@@ -42,8 +42,8 @@ use super::staged::{self, Stage, StagedFile};
 use super::tables::Tables;
 use super::wal::{self, Recovered, Sealed, Wal, Writer};
 use super::{
-    Batch, Blobs, Change, Durability, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY, Scroll, Space,
-    Staged, Store, StoreError, StoreUsage, Visitor,
+    Batch, Blobs, Change, Damage, Durability, FileCheck, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY,
+    Scroll, Space, Staged, Store, StoreError, StoreUsage, Visitor, aside,
 };
 
 /// How often the merge thread checks whether tables need merging.
@@ -97,7 +97,27 @@ impl DiskStore {
         store
             .spawn("redynamo-merge", Shared::merge)
             .map_err(OpenError::io(path))?;
+        if aside::exists(path).map_err(OpenError::io(path))? {
+            store.begin_refill()?;
+        }
         Ok(store)
+    }
+
+    /// Gives an empty store the node's own rows from the one that is set aside. Without them the node would found a cluster.
+    fn begin_refill(&self) -> Result<(), OpenError> {
+        let path = self.dir.path();
+        self.dir.damage().set_refilling(true);
+        if self
+            .range(Space::Node, b"", b"", 1)
+            .map_err(unopened(path))?
+            .is_empty()
+        {
+            let rows = aside::read_node_rows(path)
+                .ok_or_else(|| OpenError::damaged(path, "its file NODE cannot be read"))?;
+            self.write(rows, Durability::Synced)
+                .map_err(unopened(path))?;
+        }
+        Ok(())
     }
 
     fn open_without_threads(
@@ -107,7 +127,8 @@ impl DiskStore {
     ) -> Result<Self, OpenError> {
         let mut dir = DataDir::open(path)?;
         let tables = Tables::open(&dir, &options)?;
-        let blobs = BlobFiles::open(dir.make_blobs()?).map_err(OpenError::io(path))?;
+        let blobs = BlobFiles::open(dir.make_blobs()?, dir.damage().clone())
+            .map_err(OpenError::io(path))?;
         let (wal, recovered) = open_wal(&mut dir, &tables, boot)?;
         let fingerprint = dir.fingerprint()?;
         let sealed = recovered.sealed.into_iter().map(Arc::new).collect();
@@ -255,6 +276,19 @@ impl Store for DiskStore {
 
     fn blobs(&self) -> Arc<dyn Blobs> {
         self.blobs.clone()
+    }
+
+    fn damage(&self) -> Arc<Damage> {
+        self.dir.damage().clone()
+    }
+
+    fn begin_flush(&self) {
+        let mut writer = self.shared.wal.writer();
+        let has_room = self.shared.rows.read().sealed.len() < self.shared.options.segments_waiting;
+        if has_room && !writer.is_empty() {
+            // A failure is recorded, and the next write returns it.
+            let _ = self.shared.seal(&mut writer);
+        }
     }
 
     fn is_ready(&self) -> bool {
@@ -627,6 +661,13 @@ impl Shared {
     }
 }
 
+fn unopened(dir: &Path) -> impl FnOnce(StoreError) -> OpenError + '_ {
+    move |error| match error {
+        StoreError::Damaged(what) => OpenError::damaged(dir, FileCheck::explain(dir, what)),
+        other => OpenError::io(dir)(io::Error::other(other)),
+    }
+}
+
 /// Makes the write-ahead log of a fresh directory, or reads the one that is there.
 fn open_wal(dir: &mut DataDir, tables: &Tables, boot: u128) -> Result<(Wal, Recovered), OpenError> {
     let place = dir.wal();
@@ -634,11 +675,12 @@ fn open_wal(dir: &mut DataDir, tables: &Tables, boot: u128) -> Result<(Wal, Reco
         dir.make_wal()?;
         Recovered::none()
     } else {
-        let marker = tables
-            .marker()
-            .map_err(|e| OpenError::damaged(dir.path(), e.to_string()))?;
+        let marker = tables.marker().map_err(unopened(dir.path()))?;
         wal::recover(&place, marker, boot)?
     };
+    if recovered.has_lost_end {
+        dir.damage().note_lost_end();
+    }
     if let Some(notice) = &recovered.notice {
         tracing::warn!("{}: {notice}", dir.path().display());
     }

@@ -7,6 +7,7 @@
 //! journal/    segments: what was written and is not in tables yet
 //! rows/       sorted tables
 //! blobs/      large values
+//! NODE, damaged/   see `aside`
 //! backups/    copies of what a node held, by name
 //! ```
 //!
@@ -25,12 +26,15 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::{Space, StoreError};
+use super::damage::is_loss;
+use super::file_check::{BadFile, check_small};
+use super::{Damage, Space, StoreError, aside};
 use crate::base::codec::Reader;
 
 /// The format that this program writes. A change of anything on disk that an older program would misread raises it.
@@ -44,7 +48,7 @@ const FORMAT_NEW: &str = "FORMAT.new";
 const LOCK: &str = "LOCK";
 const MARK: &str = "MARK";
 const MARK_NEW: &str = "MARK.new";
-const ROWS: &str = "rows";
+pub(super) const ROWS: &str = "rows";
 const WAL: &str = "journal";
 const BLOBS: &str = "blobs";
 /// The first format with pages and blobs.
@@ -54,6 +58,8 @@ pub const BACKUPS: &str = "backups";
 /// What a directory without FORMAT cannot have of ours, unless the making of one was interrupted:
 /// with any of these it is damaged, or belongs to another program that uses the same names.
 const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
+/// The files and folders that make up a store.
+pub(super) const STORE_FILES: [&str; 5] = [FORMAT, MARK, ROWS, WAL, BLOBS];
 
 /// Where Redis saves its data.
 const LEFT_BY_REDIS: [&str; 3] = ["dump.rdb", "appendonlydir", "appendonly.aof"];
@@ -164,6 +170,7 @@ pub struct DataDir {
     version: u32,
     /// Held while the mark is replaced: two at once would write one temporary file.
     marking: Mutex<()>,
+    damage: Arc<Damage>,
 }
 
 impl Drop for DataDir {
@@ -184,8 +191,13 @@ impl DataDir {
     /// [`finish`](Self::finish) once everything that belongs into it is there.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         fs::create_dir_all(path).map_err(OpenError::io(path))?;
-        refuse_strangers(path)?;
+        if !aside::is_ordered(path) {
+            refuse_strangers(path)?;
+        }
         let lock = take_lock(path)?;
+        if aside::is_ordered(path) {
+            aside::move_store(path).map_err(OpenError::io(path))?;
+        }
         // Again under the lock: a process that had it meanwhile may have made the directory.
         let fresh = !exists(&path.join(FORMAT))?;
         let version = if fresh {
@@ -199,6 +211,7 @@ impl DataDir {
             fresh,
             version,
             marking: Mutex::new(()),
+            damage: Arc::default(),
         };
         if fresh {
             dir.begin()?;
@@ -215,6 +228,11 @@ impl DataDir {
     /// Whether the directory is being created.
     pub fn is_fresh(&self) -> bool {
         self.fresh
+    }
+
+    /// What is known to be damaged in it.
+    pub fn damage(&self) -> &Arc<Damage> {
+        &self.damage
     }
 
     /// Where sorted tables are kept.
@@ -286,7 +304,8 @@ impl DataDir {
                 .map(Some)
                 .ok_or_else(|| StoreError::Damaged("the mark does not check".into())),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(StoreError::Damaged(format!("the mark: {e}").into())),
+            Err(e) if is_loss(&e) => Err(StoreError::Damaged(format!("the mark: {e}").into())),
+            Err(e) => Err(StoreError::Unreachable(format!("{MARK}: {e}").into())),
         }
     }
 
@@ -327,7 +346,7 @@ pub fn start_over(path: &Path) -> Result<(), OpenError> {
     write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
     sync_dir(path).map_err(OpenError::io(path))?;
     // In this order: without FORMAT a mark would be a stranger's.
-    for name in [MARK, MARK_NEW, FORMAT] {
+    for name in [aside::NODE, MARK, MARK_NEW, FORMAT] {
         remove_file(&path.join(name))?;
     }
     sync_dir(path).map_err(OpenError::io(path))
@@ -403,6 +422,16 @@ fn check_format(dir: &Path) -> Result<u32, OpenError> {
         });
     }
     Ok(version)
+}
+
+/// Which of FORMAT and MARK do not pass their checks.
+pub(super) fn bad_files(dir: &Path) -> Vec<BadFile> {
+    let is_format = |_| !matches!(check_format(dir), Err(OpenError::Damaged { .. }));
+    let format = check_small(&dir.join(FORMAT), is_format).err();
+    let mark = check_small(&dir.join(MARK), |raw| decode_mark(raw).is_some()).err();
+    // A store without a mark opens.
+    let mark = mark.filter(|bad| bad.source.kind() != io::ErrorKind::NotFound);
+    format.into_iter().chain(mark).collect()
 }
 
 fn encode_mark(value: &[u8]) -> Vec<u8> {

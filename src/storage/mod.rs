@@ -20,11 +20,14 @@
 //! [`Committer::run_sync`]). Nothing here is async except waiting for a ticket. A buffered write into a store that
 //! [`is ready`](Store::is_ready), and a point read, may be done by a thread that serves sockets; nothing else.
 
+pub mod aside;
 pub mod backup;
 mod blobs;
 pub mod committer;
+mod damage;
 pub mod disk;
 mod disk_options;
+mod file_check;
 pub mod format;
 pub mod map;
 pub mod memory;
@@ -48,8 +51,10 @@ use bytes::Bytes;
 
 pub use blobs::{BlobWriter, Blobs};
 pub use committer::{CommitWait, Committer, SyncPolicy, Ticket};
+pub use damage::{DAMAGE_HELP, Damage, DamagedPart};
 pub use disk::DiskStore;
 pub use disk_options::DiskOptions;
+pub use file_check::{BadFile, FileCheck};
 pub use format::{FORMAT_VERSION, Fingerprint, OpenError};
 pub use memory::MemoryStore;
 pub use notes::replay_notes;
@@ -182,6 +187,9 @@ pub enum StoreError {
     /// Stored bytes could not be read or do not match their checksum. Other rows may well be readable.
     #[error("stored data cannot be read: {0}")]
     Damaged(Arc<str>),
+    /// Stored bytes are out of reach, as when the process may open no more files.
+    #[error("stored data cannot be read: {0}")]
+    Unreachable(Arc<str>),
 }
 
 /// What a store occupies and does, for metrics. A number the engine does not have is 0.
@@ -299,6 +307,14 @@ pub trait Store: Send + Sync + 'static {
 
     /// Where bytes are kept that are too many for a row.
     fn blobs(&self) -> Arc<dyn Blobs>;
+
+    /// The register in which it notes what it cannot read. A store without files notes nothing.
+    fn damage(&self) -> Arc<Damage> {
+        Arc::default()
+    }
+
+    /// Has the rows of the write-ahead log written into tables, although their segment is not full.
+    fn begin_flush(&self) {}
 
     /// Whether a buffered write would be taken in at once, without waiting for room: then it may be done by a thread that
     /// serves others.

@@ -151,6 +151,24 @@ pub(super) fn frame_at(segment: &Bytes, at: usize, salt: u64) -> Option<Frame> {
     })
 }
 
+/// Whether the bytes from `at` on, which are no frame, are as long as the frame that was written there. An append that was
+/// interrupted leaves fewer.
+pub(super) fn is_spoiled_frame(segment: &Bytes, at: usize, salt: u64) -> bool {
+    let mut tail = segment.get(at..).unwrap_or_default().to_vec();
+    let Some(rows) = tail.len().checked_sub(FRAME_BYTES) else {
+        return false;
+    };
+    let actual = (rows as u64).to_be_bytes();
+    let stated = &mut tail[CHECKSUM_BYTES + FRAME_MAGIC.len()..][..actual.len()];
+    if *stated <= actual[..] {
+        // Zeros are what a power cut leaves of an append.
+        return tail.iter().take(FRAME_BYTES).any(|byte| *byte != 0);
+    }
+    // The length itself may be what is damaged.
+    stated.copy_from_slice(&actual);
+    frame_at(&tail.into(), 0, salt).is_some()
+}
+
 /// The first whole frame at or behind `from`, wherever it begins.
 pub(super) fn find_frame(segment: &Bytes, from: usize, salt: u64) -> Option<(usize, Frame)> {
     let begin = from.checked_add(CHECKSUM_BYTES)?;

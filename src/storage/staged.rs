@@ -91,8 +91,9 @@ pub(super) fn mentioned(space: Space, row: &Row) -> Option<u64> {
 /// Puts the rows of a committed file into a memtable; answers its bytes.
 pub(super) fn replay(dir: &Path, number: u64, memtable: &mut Memtable) -> io::Result<u64> {
     let raw = Bytes::from(fs::read(path_of(dir, number))?);
-    let frame = segment::frame_at(&raw, 0, number)
-        .ok_or_else(|| io::Error::other("a staged batch does not match its checksum"))?;
+    let frame = segment::frame_at(&raw, 0, number).ok_or_else(|| {
+        io::Error::other(format!("{PREFIX}{number:016x} does not match its checksum"))
+    })?;
     segment::read_rows(&frame.rows, |space, row| memtable.put(space, row))
         .map_err(io::Error::other)?;
     Ok(raw.len() as u64)

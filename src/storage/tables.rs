@@ -10,7 +10,7 @@
 #[cfg(test)]
 mod assumptions;
 mod compression;
-mod manifest;
+pub(super) mod manifest;
 mod merging;
 mod moving;
 mod stale;
@@ -33,12 +33,15 @@ use rustix::process::{Resource, getrlimit};
 
 use self::moving::Cuts;
 use self::stale::Stale;
+use super::damage::is_loss;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
 use super::room::Room;
 use super::wal::Marker;
-use super::{MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage};
+use super::{
+    Damage, DamagedPart, FileCheck, MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage,
+};
 use crate::base::codec::Reader;
 
 type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -66,6 +69,9 @@ pub(super) struct Tables {
     table_bytes: u64,
     compress: bool,
     steps: Steps,
+    damage: Arc<Damage>,
+    /// Set while merging rests because it has met a damaged table.
+    has_met_damage: AtomicBool,
 }
 
 /// What merging and moving have done.
@@ -80,6 +86,7 @@ struct Steps {
 pub(super) struct Moment {
     snapshot: Snapshot,
     cuts: Arc<Cuts>,
+    damage: Arc<Damage>,
 }
 
 /// One space of the tables at one moment.
@@ -110,7 +117,8 @@ impl Moment {
             row.into_inner()
                 .map(|(key, value)| (key.into(), value.into()))
         };
-        rows.map(move |row| pair(row).map_err(unreadable))
+        let damage = self.damage.clone();
+        rows.map(move |row| pair(row).map_err(|error| unreadable(&damage, &error)))
             .filter(|row| match row {
                 Ok((key, _)) => *key != RESERVED_KEY[..],
                 Err(_) => true,
@@ -122,7 +130,8 @@ impl FrozenTables {
     /// One row.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let tree = &self.trees[self.moment.cuts.tree_of(self.space, key)];
-        let value = self.moment.snapshot.get(tree, key).map_err(unreadable)?;
+        let value = self.moment.snapshot.get(tree, key);
+        let value = value.map_err(|error| unreadable(&self.moment.damage, &error))?;
         Ok(value.map(Bytes::from))
     }
 
@@ -163,7 +172,7 @@ impl Tables {
         self.tree(space, cuts.tree_of(space, key))
             .get(key)
             .map(|value| value.map(Bytes::from))
-            .map_err(unreadable)
+            .map_err(|error| unreadable(&self.damage, &error))
     }
 
     /// All rows as they are now.
@@ -172,6 +181,7 @@ impl Tables {
         Moment {
             snapshot: self.db.snapshot(),
             cuts: cuts.clone(),
+            damage: self.damage.clone(),
         }
     }
 
@@ -218,7 +228,14 @@ impl Tables {
         }
         catch_unwind(AssertUnwindSafe(step))
             .unwrap_or_else(|_| Err(Error::Io(io::Error::other("it panicked"))))
-            .map_err(|error| self.failure.get_or_init(|| reason(&error)).clone())
+            .map_err(|error| {
+                if is_garbled(&error) {
+                    // Tables are read before a list is written, so the disk is not ahead.
+                    self.has_met_damage.store(true, Ordering::Relaxed);
+                    return unreadable(&self.damage, &error).to_string();
+                }
+                self.failure.get_or_init(|| reason(&error)).clone()
+            })
     }
 
     /// How far the tables have come.
@@ -388,6 +405,8 @@ fn open_database(dir: &DataDir, options: &DiskOptions) -> Result<Tables, OpenErr
         stale: Default::default(),
         table_bytes: options.table_bytes,
         steps: Steps::default(),
+        damage: dir.damage().clone(),
+        has_met_damage: AtomicBool::default(),
     };
     manifest::sync_names(&tables.trees[0]).map_err(OpenError::io(dir.path()))?;
     tables.take_up_moving().map_err(failed)?;
@@ -425,14 +444,11 @@ fn decode_marker(raw: Bytes) -> Option<Marker> {
 fn check_files(dir: &DataDir) -> Result<(), OpenError> {
     let rows = dir.rows();
     if !rows.join("version").is_file() {
-        return Err(OpenError::damaged(dir.path(), "the database is gone"));
+        return Err(OpenError::damaged(dir.path(), "rows/version is gone"));
     }
     match newest_fjall_log(&rows) {
         Ok(Some(_)) => Ok(()),
-        Ok(None) => Err(OpenError::damaged(
-            dir.path(),
-            "the database's journal is gone",
-        )),
+        Ok(None) => Err(OpenError::damaged(dir.path(), "rows/0.jnl is gone")),
         Err(source) => Err(OpenError::Io { path: rows, source }),
     }
 }
@@ -442,19 +458,20 @@ fn guarded<T>(dir: &DataDir, open: impl FnOnce() -> Result<T, OpenError>) -> Res
     catch_unwind(AssertUnwindSafe(open)).unwrap_or_else(|_| {
         Err(OpenError::damaged(
             dir.path(),
-            "the database cannot be opened",
+            FileCheck::explain(dir.path(), "the database cannot be opened"),
         ))
     })
 }
 
+/// Opening also writes, so an error of the system is no sign of damage: the disk may be full.
 fn open_error(path: &Path, error: Error) -> OpenError {
     match error {
         Error::Locked => OpenError::InUse(path.to_owned()),
-        Error::Io(source) => OpenError::Io {
-            path: path.to_owned(),
-            source,
-        },
-        other => OpenError::damaged(path, other.to_string()),
+        _ if is_garbled(&error) => {
+            OpenError::damaged(path, FileCheck::explain(path, reason(&error)))
+        }
+        Error::Io(source) => OpenError::io(path)(source),
+        other => OpenError::io(path)(io::Error::other(reason(&other))),
     }
 }
 
@@ -470,18 +487,39 @@ fn newest_fjall_log(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest.map(|n| dir.join(format!("{n}.jnl"))))
 }
 
-fn reason(error: &Error) -> String {
-    match error {
-        Error::Poisoned => "compaction failed; is the disk full or broken?".into(),
-        // The engine's own text is its debug form; a cause from the system says more.
-        other => std::iter::successors(Some(other as &dyn std::error::Error), |it| it.source())
-            .find_map(|cause| cause.downcast_ref::<std::io::Error>())
-            .map_or_else(|| other.to_string(), ToString::to_string),
+fn io_cause(error: &Error) -> Option<&io::Error> {
+    std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
+        .find_map(|cause| cause.downcast_ref())
+}
+
+/// Whether fjall has read bytes that it did not write.
+fn is_garbled(error: &Error) -> bool {
+    match io_cause(error).map(io::Error::kind) {
+        Some(kind) => matches!(
+            kind,
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData
+        ),
+        None => !matches!(error, Error::Poisoned | Error::Locked),
     }
 }
 
-fn unreadable(error: Error) -> StoreError {
-    StoreError::Damaged(reason(&error).into())
+/// The engine's own text is its debug form, which tells an operator nothing.
+fn reason(error: &Error) -> String {
+    match io_cause(error) {
+        Some(cause) => cause.to_string(),
+        None if is_garbled(error) => "bytes do not match their checksum".into(),
+        None => "compaction failed; is the disk full or broken?".into(),
+    }
+}
+
+#[cold]
+fn unreadable(damage: &Damage, error: &Error) -> StoreError {
+    let what = format!("a table in rows/keyspaces: {}", reason(error));
+    if is_garbled(error) || io_cause(error).is_some_and(is_loss) {
+        damage.note(DamagedPart::SomeTable, what)
+    } else {
+        StoreError::Unreachable(what.into())
+    }
 }
 
 /// Bounds that fjall can take: no key in it is longer than [`MAX_ROW_KEY_BYTES`], so a longer bound stands between the

@@ -9,7 +9,8 @@
 //! Reading back ([`recover`]) tells three things apart:
 //!
 //! - *a torn tail*: behind the last whole frame nothing whole follows. That was never acknowledged, or is the end that a
-//!   power cut took before it was synced. It is cut off.
+//!   power cut took before it was synced. It is cut off. If it is as long as a whole frame it may have rotted instead,
+//!   and the node is told that it may have lost a write.
 //! - *what a power cut left of the unsynced end*: pages reach a disk in any order, so whole frames may follow a gap. If
 //!   the machine has been started anew since, and no frame behind the gap says that what is missing had been synced, then
 //!   nothing that was promised is missing: cut off from the gap on.
@@ -36,6 +37,8 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Change;
+use super::damage::is_loss;
+use super::file_check::BadFile;
 use super::format::{OpenError, sync_dir};
 use super::memtable::Memtable;
 use super::segment::{self, Frame, HEADER_BYTES, Header};
@@ -316,6 +319,8 @@ pub(super) struct Recovered {
     obsolete: Vec<PathBuf>,
     /// Rows are among them that only the tables have from then on.
     pub flushed: bool,
+    /// A frame was cut off that had been written in full.
+    pub has_lost_end: bool,
     /// What an operator should hear of.
     pub notice: Option<String>,
 }
@@ -329,6 +334,7 @@ impl Recovered {
             next_number: 1,
             obsolete: Vec::new(),
             flushed: false,
+            has_lost_end: false,
             notice: None,
         }
     }
@@ -379,6 +385,9 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
     let mut gap = None;
     for (segment, found) in segments.iter().enumerate() {
         let (sealed, at) = replay(dir, found, &mut recovered.last).map_err(|error| {
+            if error.raw_os_error().is_some() && !is_loss(&error) {
+                return OpenError::io(dir)(error);
+            }
             damaged(
                 dir,
                 format!(
@@ -393,6 +402,7 @@ pub(super) fn recover(dir: &Path, marker: Marker, boot: u128) -> Result<Recovere
             recovered.sealed.push(sealed);
         }
         if at < found.raw.len() {
+            recovered.has_lost_end = segment::is_spoiled_frame(&found.raw, at, found.header.salt);
             gap = Some(Gap {
                 segment,
                 at,
@@ -430,14 +440,14 @@ fn find_segments(
     recovered: &mut Recovered,
 ) -> Result<Vec<Found>, OpenError> {
     let mut segments = Vec::new();
-    for (number, path) in segment_files(dir).map_err(OpenError::io(dir))? {
+    for (number, path) in segment_files(dir).map_err(unread(dir, dir))? {
         recovered.next_number = recovered.next_number.max(number);
         if number <= marker.segment {
             recovered.flushed = true;
             recovered.obsolete.push(path);
             continue;
         }
-        let raw = Bytes::from(fs::read(&path).map_err(OpenError::io(&path))?);
+        let raw = Bytes::from(fs::read(&path).map_err(unread(dir, &path))?);
         match Header::read(&raw) {
             Ok(header) if header.number == number => segments.push(Found { path, header, raw }),
             // Its creation was interrupted: a segment is synced before a frame goes into it.
@@ -560,6 +570,10 @@ fn cut(segments: &[Found], gap: Gap) -> io::Result<()> {
 
 fn damaged(dir: &Path, what: impl Into<String>) -> OpenError {
     OpenError::damaged(dir.parent().unwrap_or(dir), what)
+}
+
+fn unread<'a>(dir: &'a Path, path: &'a Path) -> impl FnOnce(io::Error) -> OpenError + 'a {
+    move |error| BadFile::at(path)(error).into_open_error(dir.parent().unwrap_or(dir))
 }
 
 fn segment_files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {

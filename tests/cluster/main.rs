@@ -15,6 +15,7 @@ mod cli;
 mod clients;
 mod cluster_mode;
 mod crowd;
+mod damage;
 mod disk;
 mod disk_faults;
 mod export;

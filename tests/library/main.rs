@@ -7,6 +7,7 @@
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 mod causality;
+mod damage;
 mod dashboards;
 mod documents;
 mod fuzz;

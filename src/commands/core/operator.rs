@@ -22,6 +22,11 @@ pub enum OperatorRequest {
     Slow(usize),
     /// Coordinators and their terms: one partition, or all that this node owns.
     Terms(Option<Partition>),
+    /// The state of the scrub, and what is damaged.
+    Scrub {
+        /// Begin a scrub instead.
+        now: bool,
+    },
     /// The state of backups.
     Backups,
     /// Write what this node holds into a backup of this name.

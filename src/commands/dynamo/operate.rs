@@ -35,6 +35,14 @@ pub(in crate::commands) const SYNC: Spec = sub("SYNC", "[PARTITION partition | N
     )
     .arity(-2)
     .flags(Flags::ADMIN);
+pub(in crate::commands) const SCRUB: Spec = sub("SCRUB", "[NOW]", Handler::Node(scrub))
+    .doc(
+        "Tells what the last scrub of this node has read, and what is damaged; NOW begins to check all stored data.",
+        SINCE,
+        "O(N), N the number of stored bytes, in the background",
+    )
+    .arity(-2)
+    .flags(Flags::ADMIN);
 pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms))
     .doc(
         "Tells who coordinates each partition that this node owns, and under which term.",
@@ -106,6 +114,13 @@ fn sync(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     };
     rest.finish()?;
     answer(host, asked)
+}
+
+fn scrub(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+    let mut rest = call.cursor(first(call));
+    let now = rest.take("NOW");
+    rest.finish()?;
+    answer(host, OperatorRequest::Scrub { now })
 }
 
 fn terms(call: &Call, _: &Session, host: &dyn Host) -> Answer {

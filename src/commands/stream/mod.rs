@@ -424,9 +424,9 @@ fn long(view: &mut View, stream: &Opened, span: (Id, Id), way: Way, count: u64) 
     let (counted, read, now) = (read()?, read()?, view.now());
     // Two entries may have one id: how many there are only a look at all of them tells.
     let count = move || {
+        // An error counts too, or the reply would end before it and pass for whole.
         counted
-            .flatten()
-            .map(|entry| shown(Id::MIN, &entry, now).count() as u64)
+            .map(|entry| entry.map_or(1, |entry| shown(Id::MIN, &entry, now).count() as u64))
             .sum()
     };
     let entries = read.flat_map(move |entry| match entry {

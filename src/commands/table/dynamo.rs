@@ -6,7 +6,7 @@ use crate::commands::dynamo::layout::{
     DRAIN, JOIN, LAYOUT, LEAVE, REMOVE, REPLACE, REPLICAS, TRANSFERS, WEIGHT, ZONE,
 };
 use crate::commands::dynamo::operate::{
-    BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SLOW, SYNC, TERMS,
+    BACKUP, BACKUPS, HINTS, HOT, NODES, RESTORE, SCRUB, SLOW, SYNC, TERMS,
 };
 use crate::commands::dynamo::{DEL, GET, HELP, PUT, QUORUM, SINCE, STATUS, WHERE};
 
@@ -23,7 +23,7 @@ pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Con
 const SUBCOMMANDS: &[Spec] = &[
     GET, PUT, DEL, QUORUM, WITH, TRACE, WHERE, STATUS, NODES, HINTS, SYNC, TERMS, HOT, SLOW,
     LAYOUT, TRANSFERS, JOIN, LEAVE, DRAIN, REMOVE, REPLACE, WEIGHT, ZONE, REPLICAS, BACKUP,
-    BACKUPS, RESTORE, HELP,
+    BACKUPS, RESTORE, SCRUB, HELP,
 ];
 
 /// The subcommands of `DYNAMO`, each as one word.
@@ -39,6 +39,7 @@ pub const DOTTED: &[Spec] = &[
     dotted(NODES, "DYNAMO.NODES"),
     dotted(HINTS, "DYNAMO.HINTS"),
     dotted(SYNC, "DYNAMO.SYNC"),
+    dotted(SCRUB, "DYNAMO.SCRUB"),
     dotted(TERMS, "DYNAMO.TERMS"),
     dotted(BACKUP, "DYNAMO.BACKUP"),
     dotted(BACKUPS, "DYNAMO.BACKUPS"),

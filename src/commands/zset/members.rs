@@ -138,7 +138,8 @@ impl RankWindow {
             let counted = self.scroll(view, key, held)?;
             Long::counted(
                 shape,
-                move || counted.flatten().count() as u64 * each as u64,
+                // An error counts too, or the reply would end before it and pass for whole.
+                move || counted.count() as u64 * each as u64,
                 items,
             )
         }))
@@ -157,7 +158,10 @@ impl RankWindow {
         };
         let skip = self.skip as usize;
         let take = usize::try_from(self.take).unwrap_or(usize::MAX);
-        Ok(Box::new(rows.skip(skip).take(take)))
+        // An error is never skipped: it may stand for any number of rows.
+        let wanted =
+            move |(at, row): (usize, Result<_, Fault>)| (at >= skip || row.is_err()).then_some(row);
+        Ok(Box::new(rows.enumerate().filter_map(wanted).take(take)))
     }
 
     /// Goes to the first that is wanted by its rank, if there are many before it; says whether there is any.

@@ -12,7 +12,7 @@ use crate::causality::text::{Paged, TextError, TextSource};
 use crate::causality::{Cell, Text};
 use crate::model::Fault;
 use crate::model::text::load_open;
-use crate::storage::Frozen;
+use crate::storage::{Damage, Frozen};
 
 /// The texts of a region whose lock was held when this was made.
 pub(in crate::replica) struct FrozenPages {
@@ -20,6 +20,7 @@ pub(in crate::replica) struct FrozenPages {
     pub(super) stored: Option<Arc<dyn Frozen>>,
     pub(super) pending: PageRows,
     pub(super) blobs: BlobTable,
+    pub(super) damage: Arc<Damage>,
 }
 
 struct FrozenText {
@@ -66,6 +67,7 @@ pub fn load_stored(store: &dyn crate::storage::Store, cell: &mut Cell) -> Result
         stored,
         pending,
         blobs,
+        damage: store.damage(),
     })
     .resolve(cell, usize::MAX)
 }
@@ -84,6 +86,10 @@ impl PageSource for FrozenPages {
         let stored = stored.transpose().map_err(store_fault)?.unwrap_or_default();
         let pending = self.pending.range::<Bytes, _>(from..to);
         Ok(layout::merged(stored, pending))
+    }
+
+    fn damage(&self) -> &Damage {
+        &self.damage
     }
 
     fn blobs(&self) -> BlobTable {

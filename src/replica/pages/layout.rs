@@ -19,6 +19,7 @@ use super::blob::BlobTable;
 use crate::causality::text::{Paged, TextSource, lay_over};
 use crate::model::Fault;
 use crate::model::row::after;
+use crate::storage::{Damage, DamagedPart};
 
 pub(super) const PAGE_BYTES: usize = 32 << 10;
 pub(super) const SECTOR_BYTES: usize = 512;
@@ -37,6 +38,8 @@ pub(super) trait PageSource {
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault>;
 
     fn blobs(&self) -> BlobTable;
+
+    fn damage(&self) -> &Damage;
 }
 
 /// The row of the page that `offset` lies in.
@@ -109,11 +112,32 @@ pub(super) fn read(
     if let Some((offset, bytes)) = layers.last().filter(|top| covers(top)) {
         return Ok(bytes.slice(range.start - offset..range.end - offset));
     }
+    if paged.is_dense && covered_until(&layers, range.start) < range.end.min(paged.len) {
+        let what = format!(
+            "the tables in rows/keyspaces lack a page of value {:016x}",
+            paged.id
+        );
+        return Err(super::store_fault(
+            source.damage().note(DamagedPart::Value(paged.id), what),
+        ));
+    }
     let mut out = vec![0; range.len()];
     for (offset, bytes) in layers {
         lay_over(&mut out, range.start, (offset, &bytes));
     }
     Ok(out.into())
+}
+
+/// The first offset from `start` on that none of the layers covers.
+fn covered_until(layers: &[(usize, Bytes)], start: usize) -> usize {
+    let mut spans: Vec<_> = layers
+        .iter()
+        .map(|(at, bytes)| (*at, at + bytes.len()))
+        .collect();
+    spans.sort_unstable();
+    let extend =
+        |end: usize, (from, to): (usize, usize)| if from <= end { end.max(to) } else { end };
+    spans.into_iter().fold(start, extend)
 }
 
 /// The rows that may reach into a range, each with its offset, in the order in which they lie over each other. A lookup

@@ -42,7 +42,7 @@ use crate::causality::Text;
 use crate::causality::text::{LargeText, Paged};
 use crate::model::text::{load_open, parts_of};
 use crate::model::{Fault, RowKey, TextSizes};
-use crate::storage::{Committer, Space, Store, StoreError, Ticket};
+use crate::storage::{Committer, Damage, DamagedPart, Space, Store, StoreError, Ticket};
 
 /// The pages and blobs of a replica.
 pub struct Pages {
@@ -57,6 +57,7 @@ pub struct Pages {
     /// Blobs that were written ahead for arguments, by the place of those in memory.
     prepared: Mutex<BTreeMap<(usize, usize), Arc<Blob>>>,
     garbage: Mutex<Garbage>,
+    damage: Arc<Damage>,
 }
 
 /// Rows that were submitted, and that the store may not have yet.
@@ -82,6 +83,7 @@ impl Pages {
     ) -> Pages {
         Pages {
             blob_store: BlobStore::of(&*store),
+            damage: store.damage(),
             store,
             committer,
             sizes,
@@ -102,6 +104,21 @@ impl Pages {
     /// The memory that large things in flight may take on this node.
     pub fn budget(&self) -> &Arc<Budget> {
         &self.budget
+    }
+
+    /// What is known to be damaged in the store.
+    pub(super) fn damage(&self) -> &Damage {
+        &self.damage
+    }
+
+    /// The parts of a stored text that are known to be damaged.
+    pub(super) fn damaged_parts(&self, text: &Text) -> Vec<DamagedPart> {
+        let Some(paged) = text.paged() else {
+            return Vec::new();
+        };
+        let ids = paged.extents.iter().map(|it| it.blob).chain([paged.id]);
+        let parts = ids.map(DamagedPart::Value);
+        parts.filter(|part| self.damage.has(part)).collect()
     }
 
     /// Begins a blob. Blocks.
@@ -151,6 +168,7 @@ impl Pages {
             stored: stored.transpose().map_err(store_fault)?,
             pending,
             blobs,
+            damage: self.damage.clone(),
         };
         Ok(Arc::new(frozen).open(paged))
     }
@@ -162,6 +180,7 @@ impl Pages {
             stored: Some(self.store.freeze(Space::Pages).map_err(store_fault)?),
             pending,
             blobs: self.blobs(),
+            damage: self.damage.clone(),
         }))
     }
 
@@ -245,6 +264,10 @@ impl PageSource for Pages {
         let pending = self.pending_in(&(from.clone()..to.clone()));
         let stored = self.store.range(Space::Pages, from, to, usize::MAX);
         Ok(layout::merged(stored.map_err(store_fault)?, pending.iter()))
+    }
+
+    fn damage(&self) -> &Damage {
+        &self.damage
     }
 
     fn blobs(&self) -> BlobTable {

@@ -14,7 +14,7 @@ use crate::causality::text::{Extent, LargeText, Paged, Patch, lay_over};
 use crate::causality::{Cell, Dot, Text};
 use crate::model::Fault;
 use crate::model::text::load_open;
-use crate::storage::{Change, Space};
+use crate::storage::{Change, Damage, Space};
 
 /// A text of up to so many pages, and without sectors, is removed in the batch that deletes it.
 const REMOVED_AT_ONCE: usize = 128;
@@ -92,8 +92,12 @@ impl Pages {
         };
         for (dot, text) in Arc::make_mut(cell).dots_and_texts_mut() {
             if let Some(kept) = stored.text_of(dot).filter(|kept| kept.paged().is_some()) {
-                *text = kept.clone();
-                continue;
+                if !text.is_at_hand() || self.damaged_parts(kept).is_empty() {
+                    *text = kept.clone();
+                    continue;
+                }
+                // These bytes replace a damaged copy.
+                going.push(dot);
             }
             let mut paged = Paged::new(self.new_id());
             match (text.large(), may_be_paged(row)) {
@@ -134,6 +138,7 @@ impl Writer<'_> {
         for (offset, text) in &patch.writes {
             self.write(paged, *offset, text)?;
         }
+        paged.is_dense &= patch.len <= paged.len;
         paged.len = paged.len.max(patch.len);
         Ok(())
     }
@@ -141,6 +146,7 @@ impl Writer<'_> {
     /// Writes a text that is whole or open at an offset.
     fn write(&mut self, paged: &mut Paged, offset: usize, text: &Text) -> Result<(), Fault> {
         let len = text.len();
+        paged.is_dense &= offset <= paged.len;
         // An extent lies below all rows, so it can only be where none is.
         if len >= self.pages.sizes.blob && offset >= paged.len {
             let blob = self.pages.blob_of(text)?;
@@ -220,6 +226,10 @@ impl PageSource for Writer<'_> {
     fn range(&self, from: &Bytes, to: &Bytes) -> Result<Vec<(Bytes, Bytes)>, Fault> {
         let own = self.changes.rows.range::<Bytes, _>(from..to);
         Ok(layout::merged(self.pages.range(from, to)?, own))
+    }
+
+    fn damage(&self) -> &Damage {
+        self.pages.damage()
     }
 
     fn blobs(&self) -> BlobTable {

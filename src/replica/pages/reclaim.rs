@@ -12,7 +12,7 @@ use super::{Pages, store_fault};
 use crate::causality::Cell;
 use crate::model::Fault;
 use crate::model::row::after;
-use crate::storage::{Change, Space, Ticket};
+use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// Rows, and their bytes, that one turn reads to remove them.
 const TURN: (usize, usize) = (2_000, 4 << 20);
@@ -55,16 +55,17 @@ impl Pages {
     ///
     /// # Errors
     /// If a row names a blob that is not there.
-    pub(in crate::replica) fn find_garbage(&self) -> Result<(), Fault> {
-        let listed = self.blob_store.files.list().map_err(store_fault)?;
+    pub(in crate::replica) fn find_garbage(&self) -> Result<(), StoreError> {
+        let listed = self.blob_store.files.list()?;
         let mut unused: BTreeSet<u64> = listed.into_iter().collect();
         if let Some(lost) = self.blobs.lock().ids().find(|id| !unused.remove(id)) {
-            return Err(Fault::Store(format!("blob {lost:016x} is gone")));
+            return Err(StoreError::Damaged(
+                format!("blobs/{lost:016x} is gone").into(),
+            ));
         }
         self.blob_store.unused.lock().extend(unused);
         let (from, to) = (DELETED_KEYS.start, DELETED_KEYS.end);
-        let deleted = self.store.range(Space::Pages, from, to, usize::MAX);
-        let deleted = deleted.map_err(store_fault)?;
+        let deleted = self.store.range(Space::Pages, from, to, usize::MAX)?;
         let ids = deleted.iter().filter_map(|(key, _)| deleted_id(key));
         self.garbage
             .lock()

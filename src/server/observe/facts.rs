@@ -433,6 +433,7 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
     numbers
         .into_iter()
         .map(|(name, value)| (name, value.to_string()))
+        .chain(server.damage_facts())
         .collect()
 }
 

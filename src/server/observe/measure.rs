@@ -250,6 +250,12 @@ impl Server {
             &[],
             node.replica().identity().is_amnesiac().into(),
         );
+        let damage = node.replica().damage();
+        page.whole(
+            &m::DAMAGED,
+            &[],
+            damage.parts().len() as u64 + u64::from(damage.is_refilling()),
+        );
         page.whole(&m::ALONE, &[], node.members.is_lonely().into());
         page.gauge(
             &m::CLOCK_SKEW_LIMIT,

@@ -55,7 +55,24 @@ impl Tables {
 
     /// Merges tables, moves rows and deletes files, until nothing is left for which there is room or `stop` says so. `busy`
     /// says whether much is being written.
+    ///
+    /// A damaged table stops this, and not the store: its other rows may be the only copies.
     pub fn tidy(
+        &self,
+        room: &dyn Fn() -> Room,
+        stop: &dyn Fn() -> bool,
+        busy: &dyn Fn() -> bool,
+    ) -> Result<(), String> {
+        let has_met_damage = || self.has_met_damage.load(Ordering::Relaxed);
+        if has_met_damage() && self.damage.concerns_store() {
+            return Ok(());
+        }
+        self.has_met_damage.store(false, Ordering::Relaxed);
+        let tidied = self.merge_and_move(room, stop, busy);
+        if has_met_damage() { Ok(()) } else { tidied }
+    }
+
+    fn merge_and_move(
         &self,
         room: &dyn Fn() -> Room,
         stop: &dyn Fn() -> bool,
@@ -90,6 +107,7 @@ impl Tables {
 
     fn is_stalled(&self, space: Space) -> bool {
         self.stalled[space as usize].load(Ordering::Relaxed)
+            || self.has_met_damage.load(Ordering::Relaxed)
     }
 
     /// Merges tables until that is not needed anywhere, there is no room for it, or `stop` says so. Beside everything else.

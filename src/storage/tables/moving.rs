@@ -146,7 +146,12 @@ impl Cut {
 impl Tables {
     /// Reads where rows lie, drops what a move that was interrupted has left, and estimates what is stale.
     pub(super) fn take_up_moving(&self) -> Result<(), Error> {
-        let damaged = || Error::Io(std::io::Error::other("it cannot be read where rows lie"));
+        let damaged = || {
+            Error::Io(std::io::Error::new(
+                std::io::ErrorKind::InvalidData,
+                "it cannot be read where rows lie",
+            ))
+        };
         if let Some(raw) = self.tree(Space::Node, 0).get(RESERVED_KEY)? {
             *self.cuts.write() = Arc::new(Cuts::decode(raw.into()).ok_or_else(damaged)?);
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::{Own, Survey, SurveyedNode};
+use crate::storage::DAMAGE_HELP;
 
 /// Settings that have to be the same on every node.
 pub(super) const ALIKE: [&str; 11] = [
@@ -71,7 +72,7 @@ impl fmt::Display for Finding {
 type Check = fn(&Survey) -> Vec<Finding>;
 
 /// Every check, with the message to show when it passes.
-const CHECKS: [(Check, &str); 12] = [
+const CHECKS: [(Check, &str); 13] = [
     (answers, "all nodes answer"),
     (reachability, "all nodes reach each other"),
     (layouts, "all nodes have the same layout"),
@@ -79,6 +80,7 @@ const CHECKS: [(Check, &str); 12] = [
     (copies, "there are enough nodes and zones for all copies"),
     (clocks, "the clocks agree"),
     (disks, "there is room on all disks"),
+    (damage, "no stored data is known to be damaged"),
     (limits, "enough files may be open for all clients"),
     (settings, "settings that have to be alike are"),
     (certificates, "no certificate expires within a month"),
@@ -211,7 +213,7 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
             format!("{name} may have lost what it acknowledged, and does not count in quorums"),
             advice,
         ))
-    } else if !own.is("ready") {
+    } else if !own.is("ready") && own.text("damage").is_empty() {
         Some(doubtful(
             format!("{name} catches up with the others and coordinates nothing yet"),
             "wait",
@@ -219,6 +221,22 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
     } else {
         None
     }
+}
+
+fn damage(survey: &Survey) -> Vec<Finding> {
+    let finding = |(node, own): (&SurveyedNode, &Own)| {
+        let what = match own.text("damage") {
+            "" if !own.is("refilling") => return None,
+            "" => format!("{} has set a damaged store aside", node.name),
+            first => format!("{} has damaged data: {first}", node.name),
+        };
+        let advice = match own.text("damage_kept") {
+            "" => format!("it is replaced if another owner has an intact copy; {DAMAGE_HELP}"),
+            kept => format!("its store is not replaced: {kept}; {DAMAGE_HELP}"),
+        };
+        Some(bad(what, &advice))
+    };
+    survey.answered().filter_map(finding).collect()
 }
 
 fn copies(survey: &Survey) -> Vec<Finding> {

@@ -45,6 +45,8 @@ pub const COLUMNS: [Column; 11] = [
 fn state(own: &Own) -> &'static str {
     if !own.text("writes_refused").is_empty() {
         "read only"
+    } else if !own.text("damage").is_empty() {
+        "damaged"
     } else if own.is("amnesiac") {
         "recovering"
     } else if !own.is("ready") {

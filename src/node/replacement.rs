@@ -1,0 +1,131 @@
+//! When a node may give up a damaged store and refill an empty one by rule 6 (amnesia).
+//!
+//! Most of a damaged store is still readable, and may be the only copy of something. So a node keeps it until the others
+//! have all that it holds. Damaged owners take turns, in the order of their ids, so that their partitions keep a quorum.
+//! They know each other by not being ready.
+
+use tokio::time::timeout;
+
+use super::Node;
+use crate::base::id::{Db, NodeId, Region};
+use crate::causality::Clock;
+use crate::cluster::{ClusterView, Membership};
+use crate::peer::{Request, Response};
+use crate::ring::Ring;
+
+/// Why a damaged store is kept.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreKept {
+    /// The layout gives some keys no other owner.
+    #[error("this node is the only owner of some keys")]
+    SoleOwner,
+    /// Nothing says which cluster an empty store would belong to.
+    #[error("no file NODE names other members")]
+    NoMembers,
+    /// Another owner is down, is refilling, or comes first.
+    #[error("it waits for {0} to be up and ready")]
+    WaitsFor(String),
+    /// It has writes that no other owner can be relied on for.
+    #[error("no intact owner has all that it holds of {0}")]
+    OnlyCopy(Region),
+}
+
+/// Checks that all that `me` owns has another owner.
+pub fn check_other_owners(membership: &Membership, me: NodeId) -> Result<(), StoreKept> {
+    let ring = Ring::new(membership.in_force().layout);
+    let is_other = |id: &NodeId| {
+        let member = membership.members.get(id);
+        *id != me && member.is_some_and(|member| member.is_present())
+    };
+    let mut dbs = ring.dbs_with_own_n().iter().copied().chain([Db::OWN]);
+    let is_sole = dbs.any(|db| {
+        ring.partitions().iter().any(|partition| {
+            let owners = ring.owners_of(Region { db, partition });
+            owners.contains(&me) && !owners.iter().any(is_other)
+        })
+    });
+    if is_sole {
+        Err(StoreKept::SoleOwner)
+    } else {
+        Ok(())
+    }
+}
+
+impl Node {
+    /// Checks that the store may be replaced now.
+    ///
+    /// Damage that keeps failing reads also fails the syncs that this node waits for. If it `is_in_the_way` like that, one
+    /// of two reasons is enough: intact owners have all, or it is this node's turn and every write went to a second node.
+    pub async fn check_replaceable(&self, is_in_the_way: bool) -> Result<(), StoreKept> {
+        check_other_owners(&self.membership(), self.me)?;
+        // Of two damaged nodes, at least one must know of the other.
+        self.gossip.ping_all().await;
+        let view = self.coordinator.view.load_full();
+        let mut awaited = co_owners(&view);
+        awaited.retain(|id| !(is_intact(&view, *id) || view.counts(*id) && *id > self.me));
+        let is_turn = awaited.is_empty();
+        awaited.retain(|id| !(is_in_the_way && view.is_live(*id)));
+        if let Some(id) = awaited.first() {
+            return Err(StoreKept::WaitsFor(self.name_of(*id)));
+        }
+        let trusts_quorums =
+            is_in_the_way && is_turn && view.nodes.keys().all(|id| view.counts(*id));
+        for region in self.replica().regions().collect::<Vec<_>>() {
+            let mut sources = view.live_holders(region);
+            sources.retain(|id| view.counts(*id));
+            // Two damaged owners will do, since they are hardly damaged in the same rows.
+            if !is_turn || sources.len() < 2 {
+                sources.retain(|id| is_intact(&view, *id));
+            }
+            let has_second_copy = trusts_quorums
+                && !sources.is_empty()
+                && self.coordinator.quorums.write_of(region.db) > 1;
+            if !has_second_copy && !self.is_held_by(&sources, region).await {
+                return Err(StoreKept::OnlyCopy(region));
+            }
+        }
+        // Another owner may have found damage meanwhile, and taken this node for one that waits.
+        self.gossip.ping_all().await;
+        let now = self.coordinator.view.load();
+        let state = |view: &ClusterView, id| (view.counts(id), is_intact(view, id));
+        let changed = co_owners(&now)
+            .into_iter()
+            .find(|id| state(&now, *id) != state(&view, *id));
+        changed.map_or(Ok(()), |id| Err(StoreKept::WaitsFor(self.name_of(id))))
+    }
+
+    /// Whether there are other owners, and all of them are ready.
+    pub fn are_other_owners_intact(&self) -> bool {
+        let view = self.coordinator.view.load();
+        co_owners(&view).into_iter().all(|id| is_intact(&view, id))
+            && check_other_owners(&self.membership(), self.me).is_ok()
+    }
+
+    /// Whether `peers` together have seen all that this node has seen of a region.
+    async fn is_held_by(&self, peers: &[NodeId], region: Region) -> bool {
+        let (mine, mut theirs) = (self.replica().clock(region), Clock::new());
+        for peer in peers {
+            if theirs.covers(&mine) {
+                break;
+            }
+            let call = self.env.call(*peer, &Request::Snapshot(region));
+            if let Ok(Ok(Response::Snapshot(it))) = timeout(self.options.peer_timeout, call).await {
+                theirs.join(&it.clock);
+            }
+        }
+        theirs.covers(&mine)
+    }
+}
+
+/// The other members that share a partition with this node.
+fn co_owners(view: &ClusterView) -> Vec<NodeId> {
+    let shares = |id: &NodeId| {
+        let mut sharers = view.ring.partitions().iter().map(|at| view.sharers(at));
+        *id != view.me && sharers.any(|all| all.contains(id) && all.contains(&view.me))
+    };
+    view.nodes.keys().copied().filter(shares).collect()
+}
+
+fn is_intact(view: &ClusterView, id: NodeId) -> bool {
+    view.counts(id) && view.nodes.get(&id).is_some_and(|node| node.health.ready)
+}

@@ -1,0 +1,112 @@
+//! Finding large values, and replacing the bytes of a damaged one. The version keeps its dot, so no peer sees a change.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::cache::row_cache::decode;
+use super::pages::may_be_paged;
+use super::region::span;
+use super::{Intake, Replica};
+use crate::base::id::Region;
+use crate::causality::{Cell, Text, Version};
+use crate::model::{Fault, ReadText, RowKey, RowSource};
+use crate::storage::{Damage, DamagedPart, Space};
+
+/// Bytes of rows that one step of a search reads.
+const STEP_BYTES: usize = 256 << 10;
+
+/// One step of a search for large values.
+#[derive(Default)]
+pub struct LargeRows {
+    /// The rows that have any, each with its parts that are known to be damaged.
+    pub rows: Vec<(Bytes, Vec<DamagedPart>)>,
+    /// Bytes that were read.
+    pub bytes: usize,
+    /// Where the next step begins.
+    pub next: Option<Bytes>,
+}
+
+impl Replica {
+    /// What is known to be damaged here.
+    pub fn damage(&self) -> &Damage {
+        self.pages.damage()
+    }
+
+    /// Searches a region for large values, beginning at the row `from`. Blocks.
+    pub fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
+        let (mut found, mut fault) = (LargeRows::default(), None);
+        if !self.regions.existing(region).is_some_and(|it| it.has_pages) {
+            return Ok(found);
+        }
+        let (first, width) = span(self.partitions, region.partition);
+        let from = from.max(RowKey::bound(region.db, first));
+        let to = RowKey::bound(region.db, first + width);
+        let visited = self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
+            if found.bytes >= STEP_BYTES {
+                found.next = Some(Bytes::copy_from_slice(row));
+                return ControlFlow::Break(());
+            }
+            found.bytes += row.len() + raw.len();
+            match may_be_paged(row).then(|| decode(raw)) {
+                Some(Ok(cell)) if cell.has_large() => {
+                    let parts = cell.texts().flat_map(|text| self.pages.damaged_parts(text));
+                    found
+                        .rows
+                        .push((Bytes::copy_from_slice(row), parts.collect()));
+                }
+                Some(Err(error)) => fault = Some(error),
+                _ => {}
+            }
+            ControlFlow::Continue(())
+        });
+        visited.map_err(|error| Fault::Store(error.to_string()))?;
+        fault.map_or(Ok(found), Err)
+    }
+
+    /// Opens the large values of a row. Blocks.
+    pub fn open_large(&self, region: Region, row: &Bytes) -> Result<Vec<Text>, Fault> {
+        let state = self.regions.lock(region);
+        let mut rows = self.rows(&state);
+        let cell = rows.head(row)?;
+        let large = cell.texts().filter(|text| text.paged().is_some());
+        large.map(|text| rows.open_text(text)).collect()
+    }
+
+    /// Gives the damaged versions of a row the bytes that they have among a peer's `copies`. Returns whether none is left.
+    /// Blocks.
+    pub fn mend(&self, region: Region, row: Bytes, copies: &[Version]) -> Result<bool, Fault> {
+        self.intake.check_takes(Intake::Removals)?;
+        let mut state = self.regions.lock(region);
+        let before = self.rows(&state).head(&row)?;
+        let mut after = Cell::clone(&before);
+        let (mut damaged, mut replaced) = (0, 0);
+        for (dot, text) in after.dots_and_texts_mut() {
+            if self.pages.damaged_parts(text).is_empty() {
+                continue;
+            }
+            damaged += 1;
+            let copy = copies.iter().find(|copy| copy.dot == dot);
+            if let Some(copy) = copy.and_then(|copy| copy.payload.text())
+                && copy.is_at_hand()
+                && copy.len() == text.len()
+            {
+                *text = copy.clone();
+                replaced += 1;
+            }
+        }
+        if replaced > 0 {
+            let update = self.row_update(region, row, before, Arc::new(after))?;
+            self.pass(
+                &mut state,
+                region,
+                [update].into(),
+                Default::default(),
+                None,
+            )?;
+            crate::metrics::VALUES_REPAIRED.add(replaced);
+        }
+        Ok(replaced == damaged)
+    }
+}

@@ -1,0 +1,98 @@
+//! A command that meets damaged data on its coordinator is run by another owner.
+//!
+//! Only a command that had no effect is sent on. It arrives with more than [`MAX_HOPS`], so its receiver runs it and never
+//! sends it back.
+
+use std::sync::Arc;
+
+use super::{Coordinator, Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
+use crate::base::id::Region;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::commands::core::spec::Handler;
+use crate::resp::Reply;
+
+/// A command that has been started here, and what it takes to run it elsewhere.
+struct Detour {
+    region: Region,
+    task: Task,
+    /// The reads that had met damage before it started.
+    failed_reads: u64,
+}
+
+impl Coordinator {
+    /// Starts a command here, and has another owner run it if it meets damage.
+    pub(super) fn with_detour(
+        self: &Arc<Self>,
+        region: Region,
+        task: Task,
+        start: impl FnOnce(Task) -> Started,
+    ) -> Started {
+        let failed_reads = self.replica.damage().failed_reads();
+        // A copy of so many arguments costs too much on a node that has never met damage.
+        if task.args.len() >= MANY_ARGUMENTS && failed_reads == 0 {
+            return start(task);
+        }
+        let detour = Detour {
+            region,
+            task: task.clone(),
+            failed_reads,
+        };
+        let here = match start(task) {
+            Started::Done(finished) if !self.has_met_damage(&detour, &finished) => {
+                return Started::Done(self.resumable(detour, finished));
+            }
+            Started::Done(failed) => Box::pin(std::future::ready(failed)),
+            Started::Later(later) => later,
+            evaluated => return evaluated,
+        };
+        let this = self.clone();
+        Started::Later(Box::pin(async move {
+            let finished = here.await;
+            if this.has_met_damage(&detour, &finished) {
+                Box::pin(this.take(detour)).await.unwrap_or(finished)
+            } else {
+                this.resumable(detour, finished)
+            }
+        }))
+    }
+
+    fn has_met_damage(&self, detour: &Detour, finished: &Finished) -> bool {
+        is_unserved(finished) && self.replica.damage().failed_reads() != detour.failed_reads
+    }
+
+    /// A long reply is read only while it is sent, so it may meet damage later.
+    fn resumable(self: &Arc<Self>, mut detour: Detour, finished: Finished) -> Finished {
+        if let (Reply::Long(long), Handler::Read(_)) = (&finished.reply, &detour.task.spec.run) {
+            detour.task.until_ms = None;
+            // The coordinator may keep the reply, which must not keep the coordinator.
+            let this = Arc::downgrade(self);
+            long.resume_from(Box::pin(async move {
+                Some(Box::pin(this.upgrade()?.take(detour)).await?.reply)
+            }));
+        }
+        finished
+    }
+
+    /// The result of the first other owner that serves the command.
+    async fn take(self: Arc<Self>, Detour { region, task, .. }: Detour) -> Option<Finished> {
+        let peers = self.view.load().live_holders(region);
+        for peer in peers {
+            let task = Task {
+                hops: MAX_HOPS,
+                ..task.clone()
+            };
+            let finished = self.clone().send(region, task, Some(peer)).await;
+            if !is_unserved(&finished) {
+                return Some(finished);
+            }
+        }
+        None
+    }
+}
+
+fn is_unserved(finished: &Finished) -> bool {
+    matches!(
+        finished.outcome,
+        CommandOutcome::NotDone(Obstacle::Unavailable | Obstacle::NoReplicas)
+    )
+}

@@ -1,0 +1,123 @@
+//! Checking large values, and fetching damaged ones from other owners. Anti-entropy cannot: it compares dots, not bytes.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::sync::SyncError;
+use super::throttle::Work;
+use crate::base::id::{NodeId, Region};
+use crate::env::blocking;
+use crate::metrics;
+use crate::model::Fault;
+use crate::model::text::parts_of;
+use crate::replica::Replica;
+use crate::replication::Coordinator;
+use crate::storage::DamagedPart;
+
+/// Which large values are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ValueScope {
+    /// All that this node holds.
+    All,
+    /// Those that are known to be damaged.
+    Damaged,
+}
+
+impl Coordinator {
+    /// Reads large values as background work, and replaces those that are damaged. What no peer has stays in the register.
+    pub async fn check_values(&self, scope: ValueScope) -> Result<(), Fault> {
+        let damage = self.replica.damage();
+        let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
+        met.retain(|part| matches!(part, DamagedPart::Value(_)));
+        let mut left = BTreeSet::new();
+        for region in self.replica.regions().collect::<Vec<_>>() {
+            let mut next = Some(Bytes::new());
+            while let Some(from) = next {
+                let found = self.on_disk(move |it| it.large_rows(region, from)).await?;
+                self.note_scrubbed(found.bytes).await;
+                for (row, parts) in found.rows {
+                    let is_due = scope == ValueScope::All || !parts.is_empty();
+                    if is_due
+                        && !self.is_intact(region, &row).await?
+                        && !self.fetch_copy(region, &row).await
+                    {
+                        left.extend(parts);
+                    }
+                }
+                next = found.next;
+            }
+        }
+        // Only now, since several rows may name one blob. The others were repaired, overwritten or deleted.
+        met.difference(&left).for_each(|part| damage.forget(part));
+        Ok(())
+    }
+
+    /// Counts bytes that were read to check them, and waits for the throttle.
+    pub async fn note_scrubbed(&self, bytes: usize) {
+        if bytes > 0 {
+            metrics::SCRUBBED_BYTES.add(bytes as u64);
+            self.throttle.take(Work::Repair, bytes as u64).await;
+        }
+    }
+
+    async fn is_intact(&self, region: Region, row: &Bytes) -> Result<bool, Fault> {
+        let (row, damage) = (row.clone(), self.replica.damage());
+        let mut is_intact = true;
+        for text in self.on_disk(move |it| it.open_large(region, &row)).await? {
+            for part in parts_of(0..text.len(), self.replica.pages().sizes().part) {
+                let (text, failed_reads) = (text.clone(), damage.failed_reads());
+                match self.on_disk(move |_| Ok(text.read(part)?)).await {
+                    Ok(bytes) => self.note_scrubbed(bytes.len()).await,
+                    Err(fault) if damage.failed_reads() == failed_reads => return Err(fault),
+                    Err(_) => {
+                        is_intact = false;
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(is_intact)
+    }
+
+    /// Asks one holder after the other. Returns whether the row is whole again.
+    async fn fetch_copy(&self, region: Region, row: &Bytes) -> bool {
+        let peers = self.view.load().live_holders(region);
+        for peer in peers {
+            match self.fetch_copy_from(peer, region, row).await {
+                Ok(true) => return true,
+                Ok(false) => {}
+                Err(error) => tracing::debug!(%peer, %error, "no copy of a damaged value"),
+            }
+        }
+        false
+    }
+
+    async fn fetch_copy_from(
+        &self,
+        peer: NodeId,
+        region: Region,
+        row: &Bytes,
+    ) -> Result<bool, SyncError> {
+        let mut delta = self.syncs.ask_row(peer, region, row, Vec::new()).await?;
+        self.transfers
+            .fetch_texts((peer, region), &mut delta, true)
+            .await?;
+        let changes = delta.rows.into_iter();
+        let copies: Vec<_> = changes.flat_map(|(_, change)| change.new).collect();
+        let row = row.clone();
+        Ok(self
+            .on_disk(move |it| it.mend(region, row, &copies))
+            .await?)
+    }
+
+    async fn on_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Replica) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, Fault> {
+        self.replica.intake().check_sound()?;
+        let replica = self.replica.clone();
+        let done = blocking(&*self.env, move || work(&replica)).await;
+        done.unwrap_or(Err(Fault::Stopped))
+    }
+}

@@ -1,0 +1,86 @@
+//! Finishing a long reply that breaks off, from a second reply to the same command.
+//!
+//! The data may have changed in between. So the second reply counts only if it has the same length and begins with exactly
+//! what was sent: the client then receives the second reply, and never a mixture.
+
+use bytes::BytesMut;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Long, More, ReadProgress, Reply};
+
+/// A second reply that was not asked for yet, and what was sent of the first.
+pub(super) struct Resume {
+    second: BoxFuture<'static, Option<Reply>>,
+    pub sent: Prefix,
+}
+
+/// The number and digest of the first items of a reply.
+#[derive(Default)]
+pub(super) struct Prefix {
+    items: u64,
+    hasher: Xxh3,
+    scratch: BytesMut,
+}
+
+impl Prefix {
+    pub fn add(&mut self, item: &Reply) {
+        self.items += 1;
+        if let Reply::Bulk(bytes) = item {
+            self.hasher.update(&bytes.len().to_le_bytes());
+            self.hasher.update(bytes);
+        } else {
+            self.scratch.clear();
+            item.put(&mut self.scratch);
+            self.hasher.update(&self.scratch);
+        }
+    }
+}
+
+impl Resume {
+    pub fn new(second: BoxFuture<'static, Option<Reply>>) -> Box<Resume> {
+        let sent = Prefix::default();
+        Box::new(Resume { second, sent })
+    }
+
+    /// Brings the `left` elements that follow those that were sent, or else `error`.
+    pub fn into_more(self, left: u64, error: Reply) -> More {
+        let rest = self.rest(left).boxed().shared();
+        Box::new(move || {
+            let (rest, error) = (rest.clone(), error.clone());
+            let part = async move { next_items(&rest.await?, u64::MAX).await };
+            part.map(|part| part.unwrap_or_else(|| vec![error])).boxed()
+        })
+    }
+
+    async fn rest(self, left: u64) -> Option<Long> {
+        let Reply::Long(second) = self.second.await? else {
+            return None;
+        };
+        let mut skipped = Prefix::default();
+        while skipped.items < self.sent.items {
+            let items = next_items(&second, self.sent.items - skipped.items).await?;
+            items.iter().for_each(|item| skipped.add(item));
+        }
+        let is_alike = skipped.hasher.digest128() == self.sent.hasher.digest128();
+        (is_alike && second.left() == left).then_some(second)
+    }
+}
+
+/// Between one and `most` items of one part.
+async fn next_items(long: &Long, most: u64) -> Option<Vec<Reply>> {
+    let mut items = Vec::new();
+    while items.is_empty() {
+        let progress = long.read(|item, _| {
+            items.push(item);
+            (items.len() as u64) < most
+        });
+        match progress.ok()? {
+            ReadProgress::Here(more) => long.bring(more.await),
+            _ if items.is_empty() => return None,
+            _ => {}
+        }
+    }
+    Some(items)
+}

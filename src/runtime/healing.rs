@@ -1,0 +1,203 @@
+//! Replacing a damaged store with an empty one, which the other owners refill by rule 6 (amnesia).
+//!
+//! ```text
+//! found at the start ── all keys have other owners ────┐
+//! found while running ── the others have all of it ────┴─▶ set aside ─▶ empty store, same member ─▶ refilled ─▶ deleted
+//! ```
+//!
+//! A running node halts its committer, and the keeper reopens the store as after any failure.
+
+use std::fmt::Display;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::{NODE_ID_KEY, StartError};
+use crate::base::codec::Reader;
+use crate::base::id::NodeId;
+use crate::cluster::Membership;
+use crate::config::Config;
+use crate::metrics;
+use crate::node::{MEMBERSHIP_KEY, Node, StoreKept, check_other_owners};
+use crate::replica::{Intake, TERM_KEYS};
+use crate::server::Server;
+use crate::storage::room::Room;
+use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
+
+const LOOK: Duration = Duration::from_millis(500);
+/// How long a damaged node waits at least, so that a peer that has just decided to replace its store has left the quorums.
+const NOTICE: Duration = Duration::from_secs(2);
+/// Damage that still fails reads after so long is in the way: see [`Node::check_replaceable`].
+const IN_THE_WAY_AFTER: Duration = Duration::from_secs(60);
+
+/// Set once the node has started. From then on the keeper reopens the store.
+static HAS_STARTED: AtomicBool = AtomicBool::new(false);
+
+/// Whether the start has failed on a store that the next attempt replaces.
+pub fn is_start_repeated(config: &Config) -> bool {
+    !HAS_STARTED.load(Ordering::Relaxed) && aside::is_ordered(&config.dir)
+}
+
+/// Has a store that does not open set aside at the next attempt, if other nodes own its keys too. Returns this attempt's error.
+pub fn give_up_store(config: &Config, what: impl Display) -> StartError {
+    metrics::DAMAGE_FOUND.increment();
+    let dir = &config.dir;
+    let damaged = format!("{} is damaged: {what}", dir.display());
+    StartError(
+        match check_node_rows(dir).map(|()| aside::order(dir, &damaged)) {
+            Ok(Ok(())) => format!("{damaged}. {}", next_step(dir)),
+            Ok(Err(error)) => format!(
+                "{damaged}. It cannot be set aside: {error}. Make the disk writable, and start the node again"
+            ),
+            Err(kept) => format!(
+                "{damaged}. It is left as it is, since {kept}. Restore all of it from a backup, or move it away: a new node \
+             fetches what others have. See {DAMAGE_HELP}"
+            ),
+        },
+    )
+}
+
+/// The error for a read that has failed at the start. Damage gives the store up.
+pub fn unreadable(config: &Config, error: &StoreError) -> StartError {
+    match error {
+        StoreError::Damaged(what) => give_up_store(config, FileCheck::explain(&config.dir, what)),
+        error => StartError(format!("{}: {error}", config.dir.display())),
+    }
+}
+
+fn next_step(dir: &Path) -> String {
+    let aside = dir.join(aside::ASIDE);
+    format!(
+        "The store is set aside in {}, and refilled from the other owners",
+        aside.display()
+    )
+}
+
+/// Checks the rows that an empty store would begin with.
+fn check_node_rows(dir: &Path) -> Result<(), StoreKept> {
+    let read = || {
+        let rows = aside::read_node_rows(dir)?;
+        let row = |key: &[u8]| rows.iter().find(|row| row.key == key)?.value.clone();
+        let me = NodeId(Reader::new(row(NODE_ID_KEY)?).u64().ok()?);
+        Some((
+            Membership::read(&mut Reader::new(row(MEMBERSHIP_KEY)?)).ok()?,
+            me,
+        ))
+    };
+    let (membership, me) = read().ok_or(StoreKept::NoMembers)?;
+    check_other_owners(&membership, me)
+}
+
+/// Finds and repairs damage for as long as the process runs.
+pub async fn run(server: Arc<Server>) {
+    HAS_STARTED.store(true, Ordering::Relaxed);
+    tokio::spawn(server.clone().scrub_loop());
+    tokio::spawn(server.clone().repair_loop());
+    let (mut undamaged_at, mut failed_reads) = (Instant::now(), 0);
+    loop {
+        let (node, dir) = (server.node(), server.settings.config().dir.clone());
+        let damage = node.replica().damage();
+        let fails_reads = damage.failed_reads() != failed_reads;
+        failed_reads = damage.failed_reads();
+        let mut reason_to_replace = None;
+        if let Some(what) = damage.first_file() {
+            let waited = undamaged_at.elapsed();
+            let is_in_the_way = fails_reads && waited >= IN_THE_WAY_AFTER;
+            let checked = node.check_replaceable(is_in_the_way).await;
+            let kept = checked.and_then(|()| check_node_rows(&dir)).err();
+            match (server.scrubs.set_kept(kept.clone()), kept) {
+                (_, None) => reason_to_replace = (waited >= NOTICE).then_some(what),
+                (true, Some(kept)) => tracing::warn!("The damaged store is kept: {kept}"),
+                (false, Some(_)) => {}
+            }
+        } else {
+            undamaged_at = Instant::now();
+            server.scrubs.set_kept(None);
+        }
+        if let Ok(Err(error)) = spawn_blocking(move || tend(&node, &dir, reason_to_replace)).await {
+            tracing::warn!("the files for replacing a damaged store cannot be changed: {error}");
+            sleep(LOOK * 10).await;
+        }
+        sleep(LOOK).await;
+    }
+}
+
+fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Result<()> {
+    let replica = node.replica();
+    // Also for a failed store, which may be waiting for this room.
+    if replica.damage().is_refilling()
+        && !replica.intake().takes(Intake::All)
+        && is_short_of_room(node, dir)
+        && node.are_other_owners_intact()
+    {
+        aside::free_room(dir)?;
+    }
+    if replica.intake().check_sound().is_err() {
+        return Ok(());
+    }
+    if replica.damage().is_refilling() {
+        finish_refill(node, dir)?;
+    }
+    copy_node_rows(node, dir)?;
+    if let Some(what) = reason_to_replace {
+        aside::order(dir, &what)?;
+        tracing::warn!("{}", next_step(dir));
+        replica
+            .committer()
+            .halt("it is damaged, and is being replaced");
+    }
+    Ok(())
+}
+
+/// Given that writes are refused, whether room is the reason.
+fn is_short_of_room(node: &Node, dir: &Path) -> bool {
+    node.replica().intake().check_sound().is_ok()
+        || Room::at(dir).is_ok_and(|room| room.free < room.size / 20)
+}
+
+fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
+    let replica = node.replica();
+    // A node whose peers were all removed trusts itself without having fetched anything.
+    if !replica.identity().is_amnesiac() && !node.coordinator.view.load().is_alone() {
+        replica.committer().sync().map_err(io::Error::other)?;
+        aside::remove(dir)?;
+        tracing::info!("The store is refilled, and the damaged one is deleted");
+    }
+    // An operator deletes it to accept that no intact owner is left.
+    replica.damage().set_refilling(aside::exists(dir)?);
+    Ok(())
+}
+
+/// Keeps the file up to date by which an empty store becomes the same member, with the same users. Terms are left out: they
+/// change often, and rule 7 (terms) brings them back. Blocks.
+fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
+    let copy = aside::read_node_rows(dir);
+    if copy.is_none() && node.coordinator.view.load().is_alone() {
+        return Ok(());
+    }
+    let mut rows = Batch::new();
+    for (from, to) in [(&b""[..], TERM_KEYS.start), (TERM_KEYS.end, &b""[..])] {
+        let Ok(stored) = node
+            .replica()
+            .store()
+            .range(Space::Node, from, to, usize::MAX)
+        else {
+            // This is the case that the last copy is kept for.
+            return Ok(());
+        };
+        rows.extend(
+            stored
+                .into_iter()
+                .map(|(key, raw)| Change::put(Space::Node, key, raw)),
+        );
+    }
+    if copy.as_ref() == Some(&rows) {
+        return Ok(());
+    }
+    aside::write_node_rows(dir, &rows)
+}

@@ -1,0 +1,252 @@
+//! The scrub, which reads all stored data to find damage before a client does, and what operators are told of damage.
+//!
+//! A scrub runs every `scrub-interval`, on request, and when a read has failed in a table that has yet to be found.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::Server;
+use crate::env::blocking;
+use crate::metrics;
+use crate::model::Fault;
+use crate::node::{Node, StoreKept};
+use crate::replica::Intake;
+use crate::replication::repair::large_values::ValueScope;
+use crate::resp::Reply;
+use crate::storage::{Change, DamagedPart, FileCheck, Space};
+
+/// The key in [`Space::Node`] of the time from which the interval counts, so that restarts do not put a scrub off.
+const SINCE_KEY: &[u8] = b"scrubbed";
+/// How often to check whether there is work.
+const LOOK: Duration = Duration::from_millis(250);
+/// The longest wait for the write-ahead log to be flushed.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first and the longest pause before a repair or a scrub that has failed is tried again.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// The state of scrubs. It outlives a store that is replaced.
+#[derive(Default)]
+pub struct Scrubs(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    is_wanted: bool,
+    /// The [`totals`] when the last scrub began.
+    began: [u64; 2],
+    /// The totals when it ended.
+    ended: [u64; 2],
+    is_running: bool,
+    error: Option<Fault>,
+    kept: Option<StoreKept>,
+}
+
+impl Scrubs {
+    /// Records why a damaged store is not replaced. Returns whether it had no such reason before.
+    pub fn set_kept(&self, kept: Option<StoreKept>) -> bool {
+        std::mem::replace(&mut self.0.lock().kept, kept).is_none()
+    }
+}
+
+impl Server {
+    /// Runs scrubs for as long as the process does.
+    pub async fn scrub_loop(self: Arc<Self>) {
+        let mut since_ms = interval_start(&self.node());
+        let mut not_before = Instant::now();
+        loop {
+            sleep(LOOK).await;
+            let node = self.node();
+            let age = Duration::from_millis(node.coordinator.env.now_ms().saturating_sub(since_ms));
+            let is_due = self
+                .settings
+                .config()
+                .scrub_interval
+                .is_some_and(|it| age >= it)
+                || node.replica().damage().has(&DamagedPart::SomeTable);
+            if !self.begin_scrub(is_due && Instant::now() >= not_before) {
+                continue;
+            }
+            let error = self.scrub(&node).await.err();
+            match &error {
+                None => since_ms = restart_interval(&node),
+                Some(error) => {
+                    tracing::warn!("The scrub did not read everything: {error}");
+                    not_before = Instant::now() + RETRY.1;
+                }
+            }
+            let mut state = self.scrubs.0.lock();
+            (state.is_running, state.ended, state.error) = (false, totals(), error);
+        }
+    }
+
+    /// Replaces the damaged values that reads have met, for as long as the process runs.
+    pub async fn repair_loop(self: Arc<Self>) {
+        let (mut tried, mut pause, mut last) = (BTreeSet::new(), RETRY.0, Instant::now());
+        loop {
+            sleep(LOOK).await;
+            let node = self.node();
+            let damaged = damaged_values(&node);
+            if !damaged.is_subset(&tried) {
+                pause = RETRY.0;
+            } else if damaged.is_empty() || last.elapsed() < pause {
+                continue;
+            }
+            if let Err(fault) = node.coordinator.check_values(ValueScope::Damaged).await {
+                tracing::debug!(%fault, "damaged values were not repaired");
+            }
+            if damaged_values(&node).is_empty() {
+                tracing::info!("No large value is damaged any more");
+            }
+            (tried, pause, last) = (damaged, (pause * 2).min(RETRY.1), Instant::now());
+        }
+    }
+
+    fn begin_scrub(&self, is_due: bool) -> bool {
+        let mut state = self.scrubs.0.lock();
+        if std::mem::take(&mut state.is_wanted) || is_due {
+            (state.is_running, state.began, state.error) = (true, totals(), None);
+        }
+        state.is_running
+    }
+
+    async fn scrub(&self, node: &Node) -> Result<(), Fault> {
+        flush_wal(node).await;
+        self.check_files(node).await?;
+        if node.replica().damage().first_file().is_some() {
+            // Values are found through the tables, and are replaced with them.
+            return Ok(());
+        }
+        node.coordinator.check_values(ValueScope::All).await?;
+        if damaged_values(node).is_empty() {
+            return Ok(());
+        }
+        // Takes what was repaired out of the register.
+        node.coordinator.check_values(ValueScope::Damaged).await
+    }
+
+    async fn check_files(&self, node: &Node) -> Result<(), Fault> {
+        let (env, damage) = (&*node.coordinator.env, node.replica().damage());
+        let mut unconfirmed = damage.parts();
+        unconfirmed.retain(|part, _| !matches!(part, DamagedPart::Value(_)));
+        let dir = self.settings.config().dir.clone();
+        let mut check = blocking(env, move || FileCheck::of(&dir))
+            .await
+            .ok_or(Fault::Stopped)?;
+        loop {
+            let stepped = blocking(env, move || (check.next(), check)).await;
+            let (step, rest) = stepped.ok_or(Fault::Stopped)?;
+            check = rest;
+            // The files of a failed store may be on their way aside.
+            node.replica().intake().check_sound()?;
+            match step {
+                Some(Ok(bytes)) => node.coordinator.note_scrubbed(bytes).await,
+                Some(Err(bad)) if bad.is_damaged() => {
+                    let part = DamagedPart::File(bad.path.clone());
+                    unconfirmed.remove(&part);
+                    damage.note(part, bad.to_string());
+                }
+                Some(Err(bad)) => return Err(Fault::Store(bad.to_string())),
+                None => break,
+            }
+        }
+        unconfirmed.keys().for_each(|part| damage.forget(part));
+        Ok(())
+    }
+
+    /// `DYNAMO.SCRUB [NOW]`.
+    pub(super) fn answer_scrub(&self, now: bool) -> Reply {
+        let mut state = self.scrubs.0.lock();
+        if now {
+            state.is_wanted = true;
+            return Reply::ok();
+        }
+        let node = self.node();
+        let damage = node.replica().damage();
+        let until = if state.is_running {
+            totals()
+        } else {
+            state.ended
+        };
+        let [bytes, found] = [0, 1].map(|at| until[at].saturating_sub(state.began[at]));
+        let error = state.error.as_ref().map(Fault::to_string);
+        Reply::map([
+            ("running", Reply::Bool(state.is_running || state.is_wanted)),
+            ("read-bytes", Reply::Int(bytes.cast_signed())),
+            ("found", Reply::Int(found.cast_signed())),
+            (
+                "damage",
+                Reply::array(damage.parts().into_values().map(Reply::bulk)),
+            ),
+            ("refilling", Reply::Bool(damage.is_refilling())),
+            ("error", error.map_or(Reply::Nil, Reply::bulk)),
+        ])
+    }
+
+    /// Lines of `INFO`.
+    pub(super) fn damage_facts(&self) -> [(&'static str, String); 5] {
+        let (state, node) = (self.scrubs.0.lock(), self.node());
+        let damage = node.replica().damage();
+        let (parts, kept) = (damage.parts(), state.kept.as_ref());
+        let flag = |is_so: bool| u8::from(is_so).to_string();
+        [
+            ("scrubbing", flag(state.is_running || state.is_wanted)),
+            ("damaged", parts.len().to_string()),
+            ("damage", parts.into_values().next().unwrap_or_default()),
+            (
+                "damage_kept",
+                kept.map(StoreKept::to_string).unwrap_or_default(),
+            ),
+            ("refilling", flag(damage.is_refilling())),
+        ]
+    }
+}
+
+/// The bytes that were checked and the damage that was found since the process started.
+fn totals() -> [u64; 2] {
+    [metrics::SCRUBBED_BYTES.get(), metrics::DAMAGE_FOUND.get()]
+}
+
+fn damaged_values(node: &Node) -> BTreeSet<DamagedPart> {
+    let parts = node.replica().damage().parts().into_keys();
+    parts
+        .filter(|part| matches!(part, DamagedPart::Value(_)))
+        .collect()
+}
+
+/// The rows of the write-ahead log are in memory too. Writing them into tables repairs any damage to it, even on a sole owner.
+async fn flush_wal(node: &Node) {
+    if !node.replica().intake().takes(Intake::All) {
+        return;
+    }
+    let (store, began) = (node.replica().store().clone(), Instant::now());
+    let flush = move || {
+        store.begin_flush();
+        while store.usage().flushes_pending > 0 && began.elapsed() < FLUSH_TIMEOUT {
+            std::thread::sleep(LOOK / 10);
+        }
+    };
+    blocking(&*node.coordinator.env, flush).await;
+}
+
+fn interval_start(node: &Node) -> u64 {
+    let stored = node
+        .replica()
+        .store()
+        .get(Space::Node, SINCE_KEY)
+        .ok()
+        .flatten();
+    let stored = stored.and_then(|raw| raw.first_chunk().copied().map(u64::from_be_bytes));
+    let past = stored.filter(|ms| *ms <= node.coordinator.env.now_ms());
+    past.unwrap_or_else(|| restart_interval(node))
+}
+
+fn restart_interval(node: &Node) -> u64 {
+    let now_ms = node.coordinator.env.now_ms();
+    let change = Change::put(Space::Node, SINCE_KEY, now_ms.to_be_bytes().to_vec());
+    // Without the row, the next scrub after a restart only comes at another time.
+    let _ = node.replica().committer().submit([change], &[]);
+    now_ms
+}

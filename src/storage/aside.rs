@@ -1,0 +1,124 @@
+//! Setting a damaged store aside, so that an empty one takes its place in the same directory.
+//!
+//! ```text
+//! NODE                 a copy of the node's own rows (id, members, users): one frame, as in a segment
+//! damaged.new/WHY      the order to set the store aside when it is opened next
+//! damaged/store-N/     its files, until the new store is refilled
+//! ```
+//!
+//! The whole store goes, because rows and clocks must go together: a clock without its rows would delete them on all nodes.
+//! The order is durable before the first file moves, so the next opening finishes a move that a crash interrupted.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use bytes::{Bytes, BytesMut};
+
+use super::format::{STORE_FILES, replace_file, sync_dir};
+use super::{Batch, Change, segment};
+use crate::metrics;
+
+pub(super) const NODE: &str = "NODE";
+const NODE_NEW: &str = "NODE.new";
+const ORDER: &str = "damaged.new";
+const WHY: &str = "WHY";
+/// The directory of stores that are set aside.
+pub const ASIDE: &str = "damaged";
+const PREFIX: &str = "store-";
+
+/// Replaces the copy of the node's own rows.
+pub fn write_node_rows(dir: &Path, rows: &[Change]) -> io::Result<()> {
+    let mut frame = BytesMut::new();
+    segment::put_frame(&mut frame, 0, 0, 0, rows);
+    replace_file(dir, NODE_NEW, NODE, &frame)
+}
+
+/// The copy of the node's own rows, if there is one that can be read.
+pub fn read_node_rows(dir: &Path) -> Option<Batch> {
+    let raw = Bytes::from(fs::read(dir.join(NODE)).ok()?);
+    let mut rows = Batch::new();
+    segment::read_rows(&segment::frame_at(&raw, 0, 0)?.rows, |space, row| {
+        let (key, value) = (row.key_bytes(), row.value());
+        rows.push(Change { space, key, value });
+    })
+    .ok()?;
+    Some(rows)
+}
+
+/// Has the store set aside when it is opened next.
+pub fn order(dir: &Path, why: &str) -> io::Result<()> {
+    let order = dir.join(ORDER);
+    fs::create_dir_all(&order)?;
+    sync_dir(dir)?;
+    replace_file(&order, "WHY.new", WHY, format!("{why}\n").as_bytes())
+}
+
+/// Whether the store will be set aside when it is opened next.
+pub fn is_ordered(dir: &Path) -> bool {
+    dir.join(ORDER).join(WHY).is_file()
+}
+
+/// Carries out the order. The caller holds the directory's lock.
+pub(super) fn move_store(dir: &Path) -> io::Result<()> {
+    let (order, aside) = (dir.join(ORDER), dir.join(ASIDE));
+    for name in STORE_FILES {
+        unless_absent(fs::rename(dir.join(name), order.join(name)))?;
+    }
+    fs::create_dir_all(&aside)?;
+    sync_dir(&order)?;
+    sync_dir(dir)?;
+    let number = stores(dir)?.into_iter().max().unwrap_or(0);
+    fs::rename(&order, path_of(dir, number.saturating_add(1)))?;
+    metrics::STORES_REPLACED.increment();
+    sync_dir(&aside)?;
+    sync_dir(dir)
+}
+
+/// Whether a store is set aside.
+pub fn exists(dir: &Path) -> io::Result<bool> {
+    Ok(!stores(dir)?.is_empty())
+}
+
+/// Deletes the data of the stores that are set aside. They still [exist](exists).
+pub fn free_room(dir: &Path) -> io::Result<()> {
+    for number in stores(dir)? {
+        let paths = STORE_FILES.map(|name| path_of(dir, number).join(name));
+        let mut folders = paths.iter().filter(|path| path.is_dir());
+        folders.try_for_each(fs::remove_dir_all)?;
+    }
+    Ok(())
+}
+
+/// Deletes the stores that are set aside.
+pub fn remove(dir: &Path) -> io::Result<()> {
+    for number in stores(dir)? {
+        fs::remove_dir_all(path_of(dir, number))?;
+    }
+    // It stays if somebody keeps other files in it.
+    let _ = fs::remove_dir(dir.join(ASIDE));
+    Ok(())
+}
+
+fn stores(dir: &Path) -> io::Result<Vec<u64>> {
+    let (aside, mut numbers) = (dir.join(ASIDE), Vec::new());
+    if aside.try_exists()? && !aside.is_file() {
+        for entry in fs::read_dir(aside)? {
+            let name = entry?.file_name();
+            let number = name.to_str().and_then(|name| name.strip_prefix(PREFIX));
+            numbers.extend(number.and_then(|number| number.parse::<u64>().ok()));
+        }
+    }
+    Ok(numbers)
+}
+
+fn path_of(dir: &Path, number: u64) -> PathBuf {
+    dir.join(ASIDE).join(format!("{PREFIX}{number}"))
+}
+
+fn unless_absent(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}

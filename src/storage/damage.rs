@@ -1,0 +1,122 @@
+//! The register of damage: reads and scrubs note here what they could not read, and the layers above repair it.
+//!
+//! It lives in memory. After a restart, damage is found again by the next read or scrub.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use rustix::io::Errno;
+
+use super::StoreError;
+use crate::metrics;
+
+/// Where an operator reads what to do.
+pub const DAMAGE_HELP: &str = "redynamo help RedynamoDataDamaged";
+
+/// A part of a store that cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DamagedPart {
+    /// A file that the whole store depends on, such as a table.
+    File(PathBuf),
+    /// Some table. fjall does not say which, so a scrub has to find it.
+    SomeTable,
+    /// The blob, or the pages, with this id.
+    Value(u64),
+}
+
+/// What is known to be damaged in one open store.
+#[derive(Debug, Default)]
+pub struct Damage {
+    parts: Mutex<BTreeMap<DamagedPart, String>>,
+    failed_reads: AtomicU64,
+    is_refilling: AtomicBool,
+    has_lost_end: AtomicBool,
+}
+
+impl Damage {
+    /// Notes that a read of `part` has failed, and returns the error for the reader.
+    pub fn note(&self, part: DamagedPart, what: String) -> StoreError {
+        self.failed_reads.fetch_add(1, Ordering::Relaxed);
+        let error = StoreError::Damaged(what.as_str().into());
+        let is_located = part != DamagedPart::SomeTable;
+        if !is_located && self.first_file().is_some() {
+            return error;
+        }
+        if self.parts.lock().insert(part, what.clone()).is_none() {
+            metrics::DAMAGE_FOUND.add(is_located.into());
+            tracing::error!(
+                "Stored data is damaged: {what}. It is replaced if other owners have it: {DAMAGE_HELP}"
+            );
+        }
+        error
+    }
+
+    /// Forgets a part that was repaired or deleted.
+    pub fn forget(&self, part: &DamagedPart) {
+        self.parts.lock().remove(part);
+    }
+
+    /// Whether `part` is noted.
+    pub fn has(&self, part: &DamagedPart) -> bool {
+        self.parts.lock().contains_key(part)
+    }
+
+    /// All damaged parts, each with what is wrong.
+    pub fn parts(&self) -> BTreeMap<DamagedPart, String> {
+        self.parts.lock().clone()
+    }
+
+    /// What is wrong with the first damaged file.
+    pub fn first_file(&self) -> Option<String> {
+        let parts = self.parts.lock();
+        let (part, what) = parts.first_key_value()?;
+        matches!(part, DamagedPart::File(_)).then(|| what.clone())
+    }
+
+    /// Whether more than single values is damaged.
+    pub fn concerns_store(&self) -> bool {
+        let parts = self.parts.lock();
+        let first = parts.keys().next();
+        first.is_some_and(|part| !matches!(part, DamagedPart::Value(_)))
+    }
+
+    /// How many reads have met damage.
+    pub fn failed_reads(&self) -> u64 {
+        self.failed_reads.load(Ordering::Relaxed)
+    }
+
+    /// Whether this store replaces one that is [set aside](super::aside).
+    pub fn is_refilling(&self) -> bool {
+        self.is_refilling.load(Ordering::Relaxed)
+    }
+
+    /// Changes what [`Damage::is_refilling`] says.
+    pub fn set_refilling(&self, is_refilling: bool) {
+        self.is_refilling.store(is_refilling, Ordering::Relaxed);
+    }
+
+    /// Whether the write-ahead log ended with a frame that was written in full and is unreadable. It may have been acknowledged.
+    pub fn has_lost_end(&self) -> bool {
+        self.has_lost_end.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn note_lost_end(&self) {
+        self.has_lost_end.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Whether a failed read means that the bytes are lost. A lack of memory, descriptors or rights does not.
+pub(super) fn is_loss(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::UnexpectedEof | ErrorKind::InvalidData
+    ) || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
+}
+
+/// The error for bytes that are not those that were written.
+pub(super) fn mismatch() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "it does not match its checksum")
+}
