@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::mem::swap;
-use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 
 use super::process::{Cluster, Node, eventually, free_ports, program};
 
@@ -157,8 +157,11 @@ fn host_names_that_resolve_anew_lead_to_the_right_members() {
         hosts.display(),
         program().get_program().display()
     );
-    fs::write(&wrapper, script).unwrap();
-    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
+    // Another process writes the executable: a child of a parallel test could inherit it open, and it would be "busy".
+    let source = dir.path().join("script");
+    fs::write(&source, script).unwrap();
+    let installed = Command::new("install").args([&source, &wrapper]).status();
+    assert!(installed.unwrap().success());
     let resolve = |[a, b]: [u8; 2]| {
         let lines = format!("127.0.0.{a} a.test all.test\n127.0.0.{b} b.test all.test\n");
         fs::write(&hosts, lines).unwrap();
