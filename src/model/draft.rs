@@ -6,6 +6,7 @@
 
 mod collections;
 mod reading;
+mod removal_dot;
 mod row_edit;
 mod savepoint;
 mod score;

@@ -2,9 +2,9 @@
 
 use std::fmt::Display;
 
+use super::wrote::Wrote;
 use crate::base::headroom::NoHeadroom;
-use crate::base::id::{NodeId, Region};
-use crate::causality::Dot;
+use crate::base::id::NodeId;
 use crate::cluster::{ClusterView, OUTCOMES};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::{Answer, CommandError};
@@ -16,18 +16,18 @@ use crate::resp::Reply;
 pub struct Finished {
     /// For the client.
     pub reply: Reply,
-    /// Where it wrote, and the last dot it gave: for WAIT.
-    pub wrote: Option<(Region, Dot)>,
+    /// What it wrote: for WAIT.
+    pub wrote: Wrote,
     /// Whether it was done: for every decision to repeat or undo it.
     pub outcome: CommandOutcome,
 }
 
 impl Finished {
     /// A command that ran to its end, whatever it replies.
-    pub fn done(reply: Reply, wrote: Option<(Region, Dot)>) -> Finished {
+    pub fn done(reply: Reply, wrote: impl Into<Wrote>) -> Finished {
         Finished {
             reply,
-            wrote,
+            wrote: wrote.into(),
             outcome: CommandOutcome::Done,
         }
     }
@@ -41,7 +41,7 @@ impl Finished {
         };
         Finished {
             reply,
-            wrote: None,
+            wrote: Wrote::default(),
             outcome,
         }
     }
@@ -50,7 +50,7 @@ impl Finished {
     pub(super) fn failed(outcome: CommandOutcome, detail: impl Display) -> Finished {
         Finished {
             reply: Reply::error(outcome.text(detail)),
-            wrote: None,
+            wrote: Wrote::default(),
             outcome,
         }
     }
@@ -85,6 +85,8 @@ impl Finished {
             wrote,
             outcome,
         } = self;
+        // A forwarded command writes to one region.
+        let wrote = wrote.last();
         if view.can(peer, OUTCOMES) {
             Response::Finished {
                 reply,
@@ -114,7 +116,7 @@ impl Finished {
         Some(Finished {
             outcome: outcome.unwrap_or_else(|| CommandOutcome::of_released(&reply)),
             reply,
-            wrote,
+            wrote: wrote.into(),
         })
     }
 }
@@ -130,7 +132,7 @@ impl From<CommandError> for Finished {
         Finished {
             outcome: error.outcome(),
             reply: error.into_reply(),
-            wrote: None,
+            wrote: Wrote::default(),
         }
     }
 }
@@ -168,6 +170,7 @@ mod tests {
             wrote,
             outcome,
         } = Finished::not_done("1 of 2 replicas reachable");
+        let wrote = wrote.last();
         let released = Response::Reply {
             reply: reply.clone(),
             wrote,

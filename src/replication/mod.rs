@@ -46,6 +46,7 @@ pub mod under_way;
 mod vetted;
 pub mod wait;
 pub mod write;
+mod wrote;
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
@@ -90,6 +91,7 @@ pub use self::shared::CoordinatorCore;
 use self::transfer::Transfers;
 pub use self::write::term::GrantedTerm;
 use self::write::term::HeldTerms;
+pub use self::wrote::{ConnectionWrites, Wrote};
 
 /// A command on its way.
 #[derive(Clone)]

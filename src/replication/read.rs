@@ -120,6 +120,8 @@ struct Merged {
     repair: Option<fan_out::Call>,
     /// Head rows of keys of which other rows differ, as their digests say.
     differing: Vec<Bytes>,
+    /// More of those, whose keys have more than [`LEVELLED`] rows.
+    large: Vec<Bytes>,
 }
 
 impl Coordinator {
@@ -425,8 +427,16 @@ impl Coordinator {
             turn = fetched;
         }
         question.note_brought(peer, &answers);
-        let Merged { repair, differing } = self.merge_answers(peer, question, answers)?;
+        let Merged {
+            repair,
+            mut differing,
+            large,
+        } = self.merge_answers(peer, question, answers)?;
         drop(turn);
+        let has_all = || Box::pin(self.leases.has_all_of(peer, region));
+        if !large.is_empty() && !has_all().await {
+            differing.extend(large);
+        }
         match (self.level(peer, region, &differing, deadline).await, repair) {
             (Ok(Ok(())), Some(repair)) if repairs => question.asked.push(Box::pin(async move {
                 let repaired = matches!(repair.await, Ok(Response::Done));
@@ -434,10 +444,14 @@ impl Coordinator {
             })),
             // Nobody else waits for a repair: what it does not reach, a sync will.
             (Ok(Ok(())), _) => question.heard.push(peer),
-            // The rows are contended, or the peer lacks some. An authoritative node has all
-            // acknowledged writes anyway.
-            _ if !repairs && self.terms.is_authoritative_in(region) => question.heard.push(peer),
-            _ => drop(self.ask_next(question)),
+            // The rows are contended, or the peer lacks some.
+            _ => {
+                if !repairs && has_all().await {
+                    question.heard.push(peer);
+                } else {
+                    self.ask_next(question);
+                }
+            }
         }
         Ok(())
     }
@@ -602,7 +616,7 @@ impl Coordinator {
             ..
         } = *question;
         let mut repair = Delta::new(region);
-        let mut differing = Vec::new();
+        let (mut differing, mut large) = (Vec::new(), Vec::new());
         for (row, (answer, _)) in rows.iter().zip(&answers) {
             if answer.change.is_empty() && answer.unseen.is_empty() {
                 continue;
@@ -629,11 +643,17 @@ impl Coordinator {
             // What this node wrote since the question is no difference. What came from others may be outdated.
             let differs = answer.digest != digest
                 && (answer.digest != *asked || self.replica.has_learned_since(region, last_own));
-            if differs && (size <= LEVELLED || !self.terms.is_authoritative_in(region)) {
+            if differs && size <= LEVELLED {
                 differing.push(row.clone());
+            } else if differs {
+                large.push(row.clone());
             }
         }
-        Ok(Merged { repair, differing })
+        Ok(Merged {
+            repair,
+            differing,
+            large,
+        })
     }
 }
 

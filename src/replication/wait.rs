@@ -1,88 +1,201 @@
-//! WAIT and WAITAOF: how many replicas have a connection's last write. Asked of the owners themselves, so that the answer
+//! WAIT and WAITAOF: how many replicas have a connection's writes. Asked of the replicas themselves, so that the answer
 //! is true also for those that acknowledged after the reply, or healed since.
+//!
+//! Regions have different owners, so the answer is the least count of any region that the connection wrote to.
 //!
 //! Nodes are counted, not replica slots: during a layout change one node may hold two.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Coordinator;
-use crate::base::id::{NodeId, Region};
-use crate::causality::Dot;
-use crate::peer::{Request, Response};
+use super::wrote::{ConnectionWrites, DotSpan, Origin};
+use crate::base::id::{Db, NodeId, Partition, Region};
+use crate::causality::{Clock, Dot};
+use crate::peer::{PeerRefusal, Request, Response};
+use crate::resp::Reply;
 
 /// How long to wait before owners that did not have it are asked again.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// A connection's database and writes.
+type Waiter<'a> = (Db, &'a ConnectionWrites);
+
 impl Coordinator {
-    /// How many replicas, stand-ins among them, other than its coordinator have `dot`, as soon as that is `replicas`, or when `timeout` is over
-    /// (0: never). `synced` asks for disks.
-    pub async fn replicas_with(
-        self: &Arc<Self>,
-        region: Region,
-        dot: Dot,
-        replicas: usize,
-        timeout: Duration,
-        synced: bool,
-    ) -> usize {
-        let deadline = if timeout.is_zero() {
-            None
+    /// `WAIT`.
+    pub(super) async fn wait(&self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
+        Reply::Int(
+            self.replicas_with(waiter, replicas, timeout_ms, false)
+                .await,
+        )
+    }
+
+    /// `WAITAOF`.
+    pub(super) async fn wait_aof(
+        &self,
+        waiter: Waiter<'_>,
+        local: i64,
+        replicas: i64,
+        timeout_ms: u64,
+    ) -> Reply {
+        let timeout = if timeout_ms == 0 {
+            self.timeout * 10
         } else {
-            Some(Instant::now() + timeout)
+            Duration::from_millis(timeout_ms)
         };
+        let here = local > 0 && self.synced(Instant::now() + timeout).await;
+        let others = self.replicas_with(waiter, replicas, timeout_ms, true).await;
+        Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others)])
+    }
+
+    /// How many replicas besides one, stand-ins among them, have each of the writes: as soon as that is `wanted`, or when
+    /// the time is over (0: never). `synced` asks for disks.
+    async fn replicas_with(
+        &self,
+        (db, writes): Waiter<'_>,
+        wanted: i64,
+        timeout_ms: u64,
+        synced: bool,
+    ) -> i64 {
+        let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
+        let mut open = writes.open(synced);
         loop {
             let limit = deadline.unwrap_or_else(|| Instant::now() + self.timeout);
-            let have = self
-                .count_with(region, dot, synced, limit)
-                .await
-                .saturating_sub(1);
-            if have >= replicas || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            let mut counts = Vec::new();
+            for (origin, span) in &mut open {
+                counts.push(self.count_copies(writes, *origin, span, synced, limit));
+            }
+            let Some(least) = join_all(counts).await.into_iter().min() else {
+                // Nothing was written: every replica has all of it.
+                let partition = Partition(0);
+                return self
+                    .view
+                    .load()
+                    .live_holders(Region { db, partition })
+                    .len() as i64;
+            };
+            let have = i64::from(least.saturating_sub(1));
+            if have >= wanted || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return have;
             }
             sleep(PAUSE).await;
         }
     }
 
-    /// How many distinct nodes in the region's replica slots confirm by `limit` that they have
-    /// `dot`.
-    async fn count_with(&self, region: Region, dot: Dot, synced: bool, limit: Instant) -> usize {
-        let (nodes, me) = {
+    /// How many distinct nodes in the region's replica slots have confirmed by `limit` that they have a span.
+    async fn count_copies(
+        &self,
+        writes: &ConnectionWrites,
+        origin: Origin,
+        span: &mut DotSpan,
+        synced: bool,
+        limit: Instant,
+    ) -> u8 {
+        let (region, actor) = origin;
+        let (nodes, owners) = {
             let view = self.view.load();
-            // During a layout change one node may fill two replica slots.
             let nodes: BTreeSet<NodeId> = view
                 .replica_slots(region)
                 .iter()
-                .map(|replica_slot| replica_slot.node)
+                .map(|it| it.node)
                 .collect();
-            (nodes, view.me)
+            (nodes, view.holders(region))
         };
-        let peers = nodes.iter().filter(|node| **node != me);
-        let mut asked: FuturesUnordered<_> = peers
-            .map(|peer| {
-                self.env.call(
-                    *peer,
+        // A sole owner has nobody to wait for, and issues no dots for removals.
+        if owners.len() == 1 {
+            writes.confirm(origin, span.last, synced, DotSpan::SETTLED);
+            return 1;
+        }
+        let known = span.copies[usize::from(synced)];
+        if usize::from(known) >= nodes.len() {
+            return known;
+        }
+        let mut asked = Vec::new();
+        for node in &nodes {
+            asked.push(timeout_at(
+                limit,
+                self.dots_at(*node, origin, *span, synced, limit),
+            ));
+        }
+        let answers = join_all(asked).await.into_iter().zip(nodes);
+        let (clocks, heard): (Vec<Clock>, Vec<NodeId>) = answers
+            .filter_map(|(dots, node)| Some((dots.ok()??, node)))
+            .unzip();
+        let mut due = Clock::new();
+        due.add_interval(actor, span.first, span.last);
+        let mut is_lost = false;
+        if owners.iter().all(|owner| heard.contains(owner)) {
+            // An actor skips dots after a crash. Those at the ends are the connection's own, and were issued.
+            let nowhere = clocks.iter().fold(due.clone(), |left, it| left.without(it));
+            is_lost = [span.first, span.last]
+                .iter()
+                .any(|end| nowhere.contains(Dot::new(actor, *end)));
+            if !is_lost {
+                due = due.without(&nowhere);
+            }
+        }
+        let copies = clocks.iter().filter(|clock| clock.covers(&due)).count();
+        // A lost write fails this `WAIT`, but not all later ones of its connection. A slow sync looks the same.
+        let is_settled = copies >= owners.len() || is_lost && !synced;
+        let copies = known.max(u8::try_from(copies).unwrap_or(u8::MAX));
+        span.copies[usize::from(synced)] = copies;
+        writes.confirm(
+            origin,
+            span.last,
+            synced,
+            if is_settled { DotSpan::SETTLED } else { copies },
+        );
+        copies
+    }
+
+    /// A clock with those dots of a span that a node has, if it answers.
+    async fn dots_at(
+        &self,
+        node: NodeId,
+        (region, actor): Origin,
+        span: DotSpan,
+        synced: bool,
+        limit: Instant,
+    ) -> Option<Clock> {
+        let dot = Dot::new(actor, span.last);
+        let is_here = node == self.view.load().me;
+        let mut clock = Clock::new();
+        if span.first == span.last {
+            clock.add(dot);
+        } else if is_here {
+            clock = self.replica.clock(region);
+        } else {
+            match self.env.call(node, &Request::Snapshot(region)).await {
+                Ok(Response::Snapshot(snapshot)) if synced => clock = snapshot.clock,
+                Ok(Response::Snapshot(snapshot)) => return Some(snapshot.clock),
+                _ => return None,
+            }
+        }
+        // After the clock was read, so that the sync covers all of it.
+        let has_last = if is_here {
+            self.replica.has(region, dot) && (!synced || self.synced(limit).await)
+        } else {
+            match self
+                .env
+                .call(
+                    node,
                     &Request::Has {
                         region,
                         dot,
                         synced,
                     },
                 )
-            })
-            .collect();
-        let here = nodes.contains(&me);
-        let mut have = 0;
-        if here && self.replica.has(region, dot) {
-            have += usize::from(!synced || self.synced(limit).await);
-        }
-        while let Ok(Some(answer)) = timeout_at(limit, asked.next()).await {
-            have += usize::from(matches!(answer, Ok(Response::Done)));
-        }
-        have
+                .await
+            {
+                Ok(Response::Done) => true,
+                Ok(Response::Refused(PeerRefusal::DotMissing)) => false,
+                _ => return None,
+            }
+        };
+        Some(if has_last { clock } else { Clock::new() })
     }
 
     /// Whether all that is in memory here is on the disk by `limit`.

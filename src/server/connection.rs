@@ -40,7 +40,7 @@ use self::turn::{PipelineTurn, unless_too_large};
 use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
-use super::dispatch::{TouchedKeys, Wrote, touched};
+use super::dispatch::{TouchedKeys, touched};
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
@@ -55,7 +55,7 @@ use crate::metrics;
 use crate::node::Node;
 use crate::replication::blocking::waiting::is_nothing;
 use crate::replication::trace::Trace;
-use crate::replication::{Finished, MANY_ARGUMENTS, Started};
+use crate::replication::{ConnectionWrites, Finished, MANY_ARGUMENTS, Started};
 use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, ProtocolError, Reply, encode};
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
@@ -125,7 +125,9 @@ struct Connection {
     long: Vec<(usize, Protocol, Long)>,
     /// The commit that replies in the buffer wait for, and where in the buffer the first of them begins.
     commit: Option<(Ticket, usize)>,
-    wrote: Wrote,
+    wrote: ConnectionWrites,
+    /// Whether the node had no peers when the last command began.
+    is_alone: bool,
     /// Commands that wait for EXEC.
     queue: Vec<Queued>,
     /// Whether the client was told to move to another node.
@@ -178,7 +180,8 @@ impl Server {
             waiting: FuturesOrdered::new(),
             touched: SmallVec::new(),
             commit: None,
-            wrote: None,
+            wrote: ConnectionWrites::default(),
+            is_alone: false,
             queue: Vec::new(),
             told: false,
             slot_refresh: SlotRefresh::default(),
@@ -426,9 +429,10 @@ impl Connection {
         began: &'a mut Instant,
     ) -> Rest<'a> {
         let spec = called.as_ref().ok().copied();
+        self.is_alone = node.coordinator.view.load().is_alone();
         // Hardly anything waits for others where there are none, and what does may well hold up what comes behind it.
         let keys = spec
-            .filter(|_| !node.coordinator.view.load().is_alone())
+            .filter(|_| !self.is_alone)
             .and_then(|spec| touched(spec, &args));
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
@@ -439,7 +443,7 @@ impl Connection {
         let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
         let start = || {
             self.server
-                .start(node, &mut self.session, called, args, self.wrote)
+                .start(node, &mut self.session, called, args, &self.wrote)
         };
         let (started, ran) = match &trace {
             Some((trace, _)) => trace.around(start),
@@ -534,7 +538,7 @@ impl Connection {
 
     fn put(&mut self, finished: Finished, running: Running, now: Instant) {
         let Finished { reply, wrote, .. } = finished;
-        self.wrote = wrote.or(self.wrote);
+        self.wrote.note(&wrote, self.is_alone);
         let took = now.saturating_duration_since(running.began);
         if let Some(spec) = running.spec {
             self.server.stats.ran(spec, took, reply.is_error());

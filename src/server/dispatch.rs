@@ -21,11 +21,8 @@ use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find}
 use crate::node::Node;
 use crate::replication::multi_key::scan::ScanScope;
 use crate::replication::trace::{Trace, shown};
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::{ConnectionWrites, Coordinator, Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
-
-/// The last write of a connection: where, and its dot.
-pub type Wrote = Option<(crate::base::id::Region, crate::causality::Dot)>;
 
 /// Keys that a command touches, as hashes: two commands with one in common must not overtake each other.
 pub type TouchedKeys = SmallVec<[u64; 2]>;
@@ -48,7 +45,7 @@ impl Server {
         session: &mut Session,
         called: Result<&'static Spec, CommandError>,
         args: Arguments,
-        wrote: Wrote,
+        wrote: &ConnectionWrites,
     ) -> (Started, Option<&'static Spec>) {
         let spec = match called {
             Ok(spec) if spec.allows(args.len()) => spec,
@@ -94,7 +91,7 @@ impl Server {
         spec: &'static Spec,
         args: Arguments,
         quorum: Quorum,
-        wrote: Wrote,
+        wrote: &ConnectionWrites,
     ) -> Started {
         let call = Call { spec, args: &args };
         if let Err(error) = debug::admits(spec, session, &**self) {
@@ -134,6 +131,7 @@ impl Server {
                         ClientMode::Standalone => ScanScope::Everywhere,
                         ClientMode::Cluster => ScanScope::OwnSlots,
                     };
+                    let wrote = wrote.clone();
                     let sweeping =
                         async move { coordinator.sweep_in(scope, asked, task, wrote).await };
                     Started::Later(if writes {
@@ -199,7 +197,7 @@ impl Server {
         node: &Arc<Node>,
         session: &mut Session,
         prefixed: Prefixed,
-        wrote: Wrote,
+        wrote: &ConnectionWrites,
     ) -> Started {
         let spec = prefixed.inner.spec;
         let args: Arguments = prefixed.inner.args.iter().cloned().collect();

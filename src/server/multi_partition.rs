@@ -20,7 +20,6 @@ use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
 use super::Server;
-use super::dispatch::Wrote;
 use super::scripts::Calling;
 use crate::base::id::Db;
 use crate::commands::acl::CallSite;
@@ -36,7 +35,7 @@ use crate::replication::pubsub::publish::Audience;
 use crate::replication::scripts::failover::FailoverHandle;
 use crate::replication::scripts::running::Running;
 use crate::replication::write::idempotency::TIMEOUTS;
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{Finished, Started, Task, Wrote};
 use crate::resp::{Arguments, Reply};
 use crate::storage::Ticket;
 
@@ -130,7 +129,7 @@ impl Calling {
             running: &run.0,
             session,
             ticket: None,
-            wrote: None,
+            wrote: Wrote::default(),
             number: begun
                 .as_ref()
                 .map_or_else(|| coordinator.env.random(), |begun| begun.number),
@@ -142,7 +141,7 @@ impl Calling {
             told: 0,
         };
         let reply = self.run_with(&mut host, run.0.clone());
-        let (ticket, wrote) = (host.ticket, host.wrote);
+        let (ticket, wrote) = (host.ticket, std::mem::take(&mut host.wrote));
         (Finished::done(reply, wrote), ticket)
     }
 
@@ -313,7 +312,7 @@ impl MultiPartitionRun<'_> {
             let mut finished = self.perform_once(spec, args.clone());
             // Both the script and its standby read it.
             finished.reply = finished.reply.into_whole();
-            let has_written = self.doubtful || self.wrote.is_some();
+            let has_written = self.doubtful || self.wrote.last().is_some();
             if !has_written || !finished.lacked_replicas() || Instant::now() >= latest {
                 return finished;
             }
@@ -344,7 +343,7 @@ impl MultiPartitionRun<'_> {
                     ..Task::new(spec, args, self.session.db, quorum)
                 })
             }
-            _ => server.start_admitted(node, &mut self.session, spec, args, quorum, self.wrote),
+            _ => server.start_admitted(node, &mut self.session, spec, args, quorum, &None.into()),
         };
         match started {
             Started::Done(finished) => finished,
@@ -399,7 +398,7 @@ impl ScriptHost for MultiPartitionRun<'_> {
             .pubsub
             .watch(self.session.db, &Call { spec, args: &args });
         let finished = self.perform(spec, &args);
-        self.wrote = finished.wrote.or(self.wrote);
+        self.wrote.append(&finished.wrote);
         self.note(&finished.reply);
         Called::Answered(finished.reply)
     }

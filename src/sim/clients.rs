@@ -72,7 +72,7 @@ impl Told {
             return Told::nothing(Outcome::Unknown);
         };
         check_agreement(outcome, &reply);
-        let outcome = outcome_of(&reply);
+        let (outcome, wrote) = (outcome_of(&reply), wrote.last());
         Told {
             outcome,
             reply,
@@ -340,7 +340,7 @@ async fn execute(coordinator: &Arc<Coordinator>, asking: Asking, args: Vec<Bytes
         ) {
             Ok(asked) => {
                 let task = Task::new(spec, args.iter().cloned().collect(), db, quorum);
-                coordinator.sweep(asked, task, wrote).await
+                coordinator.sweep(asked, task, wrote.into()).await
             }
             Err(error) => error.into_reply().into(),
         },

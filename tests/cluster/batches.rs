@@ -6,7 +6,7 @@ use super::wire::{Value, request};
 const DEPTH: i64 = 2_000;
 
 /// A key that the node at a place coordinates.
-fn key_of(cluster: &Cluster, place: usize) -> String {
+pub fn key_of(cluster: &Cluster, place: usize) -> String {
     let mut wire = cluster.nodes[place].wire();
     let mut is_own = |key: &String| {
         let trace = wire.say(&format!("DYNAMO.TRACE GET {key}"));

@@ -54,6 +54,7 @@ mod tls;
 mod transactions;
 mod upgrade;
 mod users;
+mod wait;
 mod wiped;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/wire.rs"]

@@ -21,6 +21,7 @@ mod arena;
 mod check;
 mod client;
 mod cluster;
+mod deposed;
 mod experiment;
 mod layouts;
 mod load;

@@ -24,6 +24,8 @@ pub enum Cut {
     Swallow,
     /// Their sender is told that the connection is gone.
     Reset,
+    /// Those to the peer port vanish: the receiver still calls the sender.
+    Calls,
     /// As many of them vanish.
     Lose(f64),
 }
@@ -164,6 +166,7 @@ impl Cut {
     fn rule(self) -> String {
         match self {
             Cut::Swallow => "-j DROP".to_owned(),
+            Cut::Calls => format!("-p tcp --dport {PEER_PORT} -j DROP"),
             Cut::Reset => "-p tcp -j REJECT --reject-with tcp-reset".to_owned(),
             Cut::Lose(part) => {
                 format!("-m statistic --mode random --probability {part:.3} -j DROP")

@@ -22,6 +22,7 @@ mod assertions;
 mod campaign;
 mod catch_up;
 mod counters;
+mod deposed;
 mod expiring;
 mod families;
 mod handoff;
@@ -47,6 +48,7 @@ mod takeover;
 mod terms;
 mod traffic;
 mod transactions;
+mod wait;
 mod waiting;
 mod zones;
 

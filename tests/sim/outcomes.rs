@@ -35,7 +35,10 @@ fn a_scripts_own_error_is_not_taken_for_a_silent_coordinator() {
         let finished = world.node(0).unwrap().0.coordinator.run(task).await;
         assert_eq!(finished.reply, Reply::error(OWN));
         assert_eq!(finished.outcome, CommandOutcome::Done);
-        assert!(finished.wrote.is_some(), "WAIT must know of the write");
+        assert!(
+            finished.wrote.last().is_some(),
+            "WAIT must know of the write"
+        );
         world.end();
     });
 }

@@ -21,8 +21,8 @@ use crate::replication::write::term::HeldTerms;
 
 /// The leases of each partition, by owner.
 pub struct HeldLeases {
-    core: Arc<CoordinatorCore>,
-    terms: Arc<HeldTerms>,
+    pub(super) core: Arc<CoordinatorCore>,
+    pub(super) terms: Arc<HeldTerms>,
     places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
     /// Counts the views that voided leases.
     voided: AtomicU64,
@@ -87,7 +87,17 @@ impl HeldLeases {
     ) -> bool {
         // A client that asks for more replicas than it takes wants to see writes that fewer have acknowledged.
         let most = to_meet_all(view.ring.owner_count(region), self.write_of(region));
-        if !(2..=most).contains(&replicas) || !self.is_on.load(Ordering::Relaxed) {
+        (2..=most).contains(&replicas) && self.hold_and_renew(view, region)
+    }
+
+    /// Whether enough leases on a region hold at this moment. Has them renewed if they run low.
+    #[inline]
+    pub(in crate::replication) fn hold_and_renew(
+        &self,
+        view: &ClusterView,
+        region: Region,
+    ) -> bool {
+        if !self.is_on.load(Ordering::Relaxed) {
             return false;
         }
         let (now_ms, length_ms) = (self.core.env.uptime_ms(), length_ms(self.core.timeout));
@@ -144,7 +154,7 @@ impl HeldLeases {
         })
     }
 
-    fn write_of(&self, region: Region) -> usize {
+    pub(super) fn write_of(&self, region: Region) -> usize {
         self.core.quorums.write_of(region.db).into()
     }
 

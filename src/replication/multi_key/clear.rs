@@ -210,10 +210,11 @@ impl Coordinator {
                         fan_out,
                     });
                 }
-                None => empty.extend(term.filter(|_| strict).map(|term| (*region, term))),
+                None => empty.extend(term.map(|term| (*region, term))),
             }
         }
-        deposed.extend(self.not_surely_empty(&empty).await);
+        // A later coordinator may have written to a region that is empty here.
+        deposed.extend(self.leases.doubtful(&empty).await);
         deposed.extend(self.await_clears(clearing, deadline).await?);
         Ok(deposed)
     }
@@ -275,18 +276,5 @@ impl Coordinator {
             }
             clearing = short;
         }
-    }
-
-    /// Of the regions that are empty here, those whose term the other owners do not confirm. A
-    /// later coordinator may have written rows to them that this node lacks.
-    async fn not_surely_empty(&self, empty: &[(Region, Term)]) -> Vec<Region> {
-        let held = |(region, term): &(Region, Term)| {
-            let others = self
-                .terms
-                .others_to_hear(*region, self.quorums.write_of(region.db).into());
-            (*region, *term, others)
-        };
-        let held: Vec<_> = empty.iter().map(held).collect();
-        self.terms.outlived(&held).await
     }
 }

@@ -80,7 +80,10 @@ impl Coordinator {
             )
         };
         match push(to, target, element.clone()).await {
-            Ok(put) => Ok(Finished::done(Reply::Bulk(element), put.wrote)),
+            Ok(put) => Ok(Finished::done(
+                Reply::Bulk(element),
+                taken.wrote.and(&put.wrote),
+            )),
             Err(unknown) if unknown.outcome.may_be_done() => Err(unknown),
             Err(refused) => {
                 let back = push(from, source, element).await;

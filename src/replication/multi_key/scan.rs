@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::sweep_error::SweepError;
 use crate::base::glob;
@@ -23,7 +22,7 @@ use crate::env::blocking;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::{Coordinator, Finished, Task};
+use crate::replication::{ConnectionWrites, Coordinator, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
 
@@ -53,12 +52,12 @@ pub(in crate::replication) fn is_asked(
 }
 
 impl Coordinator {
-    /// Runs what concerns many partitions or nodes. `wrote` is the connection's last write.
+    /// Runs what concerns many partitions or nodes. `wrote` is for `WAIT`.
     pub async fn sweep(
         self: &Arc<Self>,
         call: ClusterCall,
         task: Task,
-        wrote: Option<(Region, crate::causality::Dot)>,
+        wrote: ConnectionWrites,
     ) -> Finished {
         self.sweep_in(ScanScope::Everywhere, call, task, wrote)
             .await
@@ -70,7 +69,7 @@ impl Coordinator {
         scope: ScanScope,
         call: ClusterCall,
         task: Task,
-        wrote: Option<(Region, crate::causality::Dot)>,
+        wrote: ConnectionWrites,
     ) -> Finished {
         let db = task.db;
         if task.quorum.report {
@@ -134,13 +133,13 @@ impl Coordinator {
             ClusterCall::Wait {
                 replicas,
                 timeout_ms,
-            } => Ok(self.wait((db, wrote), replicas, timeout_ms).await),
+            } => Ok(self.wait((db, &wrote), replicas, timeout_ms).await),
             ClusterCall::WaitAof {
                 local,
                 replicas,
                 timeout_ms,
             } => Ok(self
-                .wait_aof((db, wrote), local, replicas, timeout_ms)
+                .wait_aof((db, &wrote), local, replicas, timeout_ms)
                 .await),
         };
         reply.map_or_else(Finished::not_done, Finished::reply)
@@ -285,6 +284,8 @@ impl Coordinator {
         of: Option<Kind>,
     ) -> Result<KeyPage, SweepError> {
         let _pinned = self.syncs.pin(&[region]);
+        // Leases spare the next pages their question.
+        self.leases.cover_read(&self.view.load(), region, 2);
         self.syncs.catch_up(&[region]).await?;
         let now = self.env.now_ms();
         if self.replica.tally(region).keys == 0 {
@@ -488,61 +489,5 @@ impl Coordinator {
         self.transfers.decline(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
         Some(versions.map(|version| version.dot.to_string()).collect())
-    }
-
-    async fn wait(
-        self: &Arc<Self>,
-        (db, wrote): (Db, Option<(Region, crate::causality::Dot)>),
-        replicas: i64,
-        timeout_ms: u64,
-    ) -> Reply {
-        let want = usize::try_from(replicas).unwrap_or(0);
-        let have = match wrote {
-            Some((region, dot)) => {
-                self.replicas_with(region, dot, want, Duration::from_millis(timeout_ms), false)
-                    .await
-            }
-            // Nothing was written: every replica has all of it.
-            None => self
-                .view
-                .load()
-                .live_holders(Region {
-                    db,
-                    partition: Partition(0),
-                })
-                .len(),
-        };
-        Reply::Int(have as i64)
-    }
-
-    async fn wait_aof(
-        self: &Arc<Self>,
-        (db, wrote): (Db, Option<(Region, crate::causality::Dot)>),
-        local: i64,
-        replicas: i64,
-        timeout_ms: u64,
-    ) -> Reply {
-        let timeout = if timeout_ms == 0 {
-            self.timeout * 10
-        } else {
-            Duration::from_millis(timeout_ms)
-        };
-        let here = local > 0 && self.synced(Instant::now() + timeout).await;
-        let want = usize::try_from(replicas).unwrap_or(0);
-        let others = match wrote {
-            Some((region, dot)) => {
-                self.replicas_with(region, dot, want, Duration::from_millis(timeout_ms), true)
-                    .await
-            }
-            None => self
-                .view
-                .load()
-                .live_holders(Region {
-                    db,
-                    partition: Partition(0),
-                })
-                .len(),
-        };
-        Reply::Array(vec![Reply::Int(here.into()), Reply::Int(others as i64)])
     }
 }

@@ -200,7 +200,7 @@ impl Split {
     }
 
     fn finished(self) -> Finished {
-        let wrote = self.done.iter().rev().find_map(|finished| finished.wrote);
+        let wrote = self.done.iter().map(|finished| &finished.wrote).collect();
         if let Some(failed) = failure(&self.done, self.writes) {
             return Finished { wrote, ..failed };
         }

@@ -32,7 +32,7 @@ use crate::model::look::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
-use crate::replication::{Coordinator, Finished, Task, arguments};
+use crate::replication::{Coordinator, Finished, Task, Wrote, arguments};
 use crate::resp::Reply;
 
 /// What a gathered row takes, beside its name and value.
@@ -92,12 +92,12 @@ impl Coordinator {
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
-        self.remove_read(task, &source, &read).await?;
+        let removed = self.remove_read(task, &source, &read).await?;
         self.notify_one(task.db, Classes::GENERIC, "rename_from", &source);
         self.notify_one(task.db, Classes::GENERIC, "rename_to", &target);
         Ok(Finished::done(
             if only_new { Reply::Int(1) } else { Reply::ok() },
-            put.wrote,
+            put.wrote.and(&removed.wrote),
         ))
     }
 
@@ -131,9 +131,10 @@ impl Coordinator {
             let Some(read) = self.read_image(task, task.db, key).await? else {
                 return Ok(Reply::Int(0).into());
             };
-            let put = self.put_all(task, key, db, key, &read, true).await?;
+            let mut put = self.put_all(task, key, db, key, &read, true).await?;
             if put.reply == Reply::Int(1) {
-                self.remove_read(task, key, &read).await?;
+                let removed = self.remove_read(task, key, &read).await?;
+                put.wrote.append(&removed.wrote);
                 self.notify_one(task.db, Classes::GENERIC, "move_from", key);
                 self.notify_one(db, Classes::GENERIC, "move_to", key);
             }
@@ -179,12 +180,15 @@ impl Coordinator {
         if there.reply == Reply::Int(0) {
             return Ok(there);
         }
-        self.plain(task, "SADD", [target, member.clone()]).await?;
+        let added = self.plain(task, "SADD", [target, member.clone()]).await?;
         let removed = self.plain(task, "SREM", [source, member]).await;
         let removed = removed.map_err(|_| {
             Finished::unknown("the member is in its new set and may still be in the old")
         })?;
-        Ok(Finished::done(Reply::Int(1), removed.wrote))
+        Ok(Finished::done(
+            Reply::Int(1),
+            added.wrote.and(&removed.wrote),
+        ))
     }
 
     /// SINTERSTORE and kin: what is read at several places is written at one, in place of what is there.
@@ -365,7 +369,7 @@ impl Coordinator {
         read: &KeyOutline,
         only_new: bool,
     ) -> Result<Finished, Finished> {
-        let put = self
+        let mut put = self
             .put_image(task, db, target, read.image.as_ref(), only_new)
             .await?;
         if put.reply == Reply::Int(0) {
@@ -387,7 +391,9 @@ impl Coordinator {
                 .chain(page.iter().map(element_export::encode))
                 .collect();
             let filled = self.step(task, db, ".FILL", args).await;
-            filled.map_err(|_| Finished::unknown("a part of it is there under its new name"))?;
+            let filled = filled
+                .map_err(|_| Finished::unknown("a part of it is there under its new name"))?;
+            put.wrote.append(&filled.wrote);
             from = next;
         }
         Ok(put)
@@ -470,7 +476,7 @@ impl Coordinator {
                 })?;
         }
         let mut found = Vec::new();
-        let mut wrote = None;
+        let mut wrote = Wrote::default();
         let mut ids = Vec::new();
         for (key, id) in asked.each() {
             let options = task.args.iter().take(asked.at).chain([key, id]);
@@ -485,7 +491,7 @@ impl Coordinator {
                 Reply::NilArray => ids.push(id.clone()),
                 _ => return Err(done),
             }
-            wrote = done.wrote.or(wrote);
+            wrote.append(&done.wrote);
         }
         let before = task.args.iter().take(asked.at + asked.streams).cloned();
         let not_yet = || Reply::NotYet(before.chain(ids).collect());

@@ -141,13 +141,12 @@ impl Syncs {
             .collect()
     }
 
-    /// Prepares commands over whole regions. Where this node coordinates but is not authoritative,
+    /// Prepares commands over whole regions. Where this node has no confirmed authority,
     /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes. In a
     /// sloppy quorum any reachable replica will do.
     pub async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
-        let term_of = |region| self.terms.authoritative_in(&self.core.view.load(), region);
-        let mut lacking = regions.to_vec();
-        lacking.retain(|region| term_of(*region).is_none());
+        let (whole, mut lacking) = self.by_authority(regions);
+        lacking.extend(self.leases.doubtful(&whole).await);
         let no_claim = |_| std::future::ready(BTreeMap::new());
         self.pull_after(no_claim, &lacking, regions).await.map(drop)
     }
@@ -161,13 +160,7 @@ impl Syncs {
         &self,
         regions: &[Region],
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
-        let (mut whole, mut lacking) = (BTreeMap::new(), Vec::new());
-        for region in regions {
-            match self.terms.authoritative_in(&self.core.view.load(), *region) {
-                Some(term) => drop(whole.insert(*region, term)),
-                None => lacking.push(*region),
-            }
-        }
+        let (mut whole, lacking) = self.by_authority(regions);
         let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
         let holds = self.pull_after(claim, &lacking, regions).await?;
         let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
@@ -175,7 +168,20 @@ impl Syncs {
         for (partition, granted_term) in &holds {
             self.terms.set_authoritative(*partition, granted_term);
         }
-        Ok(whole)
+        Ok(whole.into_iter().collect())
+    }
+
+    /// The regions in which this node is authoritative, with their terms; and the others.
+    fn by_authority(&self, regions: &[Region]) -> (Vec<(Region, Term)>, Vec<Region>) {
+        let view = self.core.view.load();
+        let (mut whole, mut lacking) = (Vec::new(), Vec::new());
+        for region in regions {
+            match self.terms.authoritative_in(&view, *region) {
+                Some(term) => whole.push((*region, term)),
+                None => lacking.push(*region),
+            }
+        }
+        (whole, lacking)
     }
 
     /// Runs `claim` for the partitions of `lacking`, pulls them, and returns the terms for which enough was pulled. Too

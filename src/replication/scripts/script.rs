@@ -464,7 +464,7 @@ impl Coordinator {
 
     async fn flush_scripts(self: &Arc<Self>) -> Finished {
         let task = Task::new(&INTERNAL[0], arguments([]), Db::OWN, Quorum::default());
-        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None)).await;
+        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None.into())).await;
         let Reply::Array(names) = listed.reply else {
             return listed;
         };

@@ -82,6 +82,13 @@ impl Coordinator {
         answer
     }
 
+    /// Gives `WAIT` a dot to ask for. A node that may issue none still removes.
+    pub(super) fn mark_removals(&self, draft: &mut Draft) {
+        if self.may_give_dots() {
+            draft.issue_dot_for_removals();
+        }
+    }
+
     /// Runs a single command or script over a draft, and notes its events.
     fn change_one(
         &self,

@@ -7,8 +7,7 @@
 //!                    └──────────────────────────┘
 //! ```
 //!
-//! A strict command that changed nothing is answered only after W owners have what it found, which may come from an
-//! unacknowledged write, and have confirmed the term. If they knew more, it is evaluated again.
+//! A command that changed nothing, or failed on what it found, is answered by [`unchanged`].
 //!
 //! Right after the view has changed, a write that finds too few replicas waits for the next view, a quarter of
 //! `peer-timeout-ms` at most. At other times it is refused at once.
@@ -35,6 +34,7 @@ use super::load::Entered;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
 use super::read::Asking;
+use super::repair::sync::CatchUpError;
 use super::route::Onwards;
 use super::scripts::script;
 use super::scripts::transaction;
@@ -165,11 +165,7 @@ impl Coordinator {
                 Started::Replicating(Box::pin(this.conclude(writing, attempt)))
             }
             Ok((_, Some(attempt))) => Started::Later(Box::pin(this.conclude(writing, attempt))),
-            Ok((reply, None)) if need.strict => {
-                Started::Later(Box::pin(this.found(writing, reply, term)))
-            }
-            Ok((reply, None)) => Started::Done(self.finished(&writing, reply, None, [])),
-            Err(error) => Started::Done(error.into()),
+            unchanged => this.start_found(view, writing, unchanged.map(|it| it.0), term),
         }
     }
 
@@ -245,7 +241,8 @@ impl Coordinator {
         if let Err(why) = self.await_replica_slots(&writing).await {
             return self.too_few(why);
         }
-        if script::is(writing.task.spec) || transaction::has_scripts(&writing.task) {
+        let has_script = script::is(writing.task.spec) || transaction::has_scripts(&writing.task);
+        if has_script {
             self.await_authority(&writing).await;
         }
         if let Onwards::Elsewhere = self.onwards(writing.region, &writing.task) {
@@ -262,9 +259,12 @@ impl Coordinator {
             Ok(Err(why)) => return self.too_few(why),
             Err(_) => return self.too_few(WriteError::SlowTakeover),
         };
+        if has_script && let Err(why) = Box::pin(self.pull_for_script(&writing)).await {
+            return self.too_few(why);
+        }
         match self.done_before(&writing).await {
             Ok(None) => {}
-            Ok(Some(reply)) => return self.found(writing, reply, term).await,
+            Ok(Some(reply)) => return self.found(writing, Ok(reply), term).await,
             // The sender tries again until it gets an answer, or gives up.
             Err(why) => return Finished::not_done(why),
         }
@@ -280,9 +280,9 @@ impl Coordinator {
         };
         match self.evaluate(&writing, &replica_slots, term, check) {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
-            Ok((reply, None)) => self.found(writing, reply, term).await,
+            Ok((reply, None)) => self.found(writing, Ok(reply), term).await,
             Err(_) if !is_vetted => self.decide_again(writing).await,
-            Err(error) => error.into(),
+            Err(error) => self.found(writing, Err(error), term).await,
         }
     }
 
@@ -351,7 +351,7 @@ impl Coordinator {
     }
 
     /// A script's keys are not known in advance, so it waits until the whole partition has been
-    /// pulled. If that does not happen in time, it runs on the rows that are here.
+    /// pulled. If that does not happen in time, a sloppy one runs on the rows that are here.
     async fn await_authority(self: &Arc<Self>, writing: &Writing) {
         let latest = writing
             .deadline
@@ -365,6 +365,15 @@ impl Coordinator {
         while !self.terms.is_authoritative_in(writing.region) && Instant::now() < latest {
             sleep(PAUSE).await;
         }
+    }
+
+    /// A strict script may read keys that it has not declared, so it needs the whole region, pulled after the claim.
+    async fn pull_for_script(&self, writing: &Writing) -> Result<(), CatchUpError> {
+        if !writing.need.strict || self.terms.is_authoritative_in(writing.region) {
+            return Ok(());
+        }
+        let pulled = timeout_at(writing.deadline, self.syncs.catch_up(&[writing.region])).await;
+        pulled.unwrap_or(Err(CatchUpError::TooMuch))
     }
 
     fn too_few(&self, why: impl Display) -> Finished {
@@ -506,6 +515,7 @@ impl Coordinator {
         let change = |call: &Call, draft: &mut Draft| {
             check(draft)?;
             let answer = self.change(call, writing.command, draft, &mut noted);
+            self.mark_removals(draft);
             trace::note(Step::Evaluated);
             said.set(
                 answer

@@ -463,8 +463,11 @@ impl Coordinator {
             args: &writing.task.args,
         };
         // The first attempt has already published its events.
-        let change =
-            |draft: &mut Draft| self.change(&call, writing.command, draft, &mut Noted::default());
+        let change = |draft: &mut Draft| {
+            let answer = self.change(&call, writing.command, draft, &mut Noted::default());
+            self.mark_removals(draft);
+            answer
+        };
         let under = Under {
             term: Some(term),
             stand_ins_look: false,

@@ -136,9 +136,12 @@ impl Written {
         };
         let mut place = place.lock();
         let new = delta.rows.iter().flat_map(|(_, change)| &change.new);
+        // Dots that name no version are noted too, or each removal would begin a new run.
+        let superseded = delta.rows.iter().flat_map(|(_, change)| &change.superseded);
         // What a command saw and left was seen under its term, too.
         for dot in new
             .map(|version| version.dot)
+            .chain(superseded.copied().filter(|dot| delta.passed(*dot)))
             .chain(delta.kept.iter().copied())
         {
             place.note(delta.region.db, dot, remembered(term));

@@ -8,7 +8,7 @@
 //! A [`GrantedTerm`] is a term with the owners that granted it. It serves all commands of the
 //! partition until a later term becomes known; commands that come while it is being claimed wait
 //! for it. A partition whose every row was pulled from those owners since is *authoritative*: its
-//! commands are evaluated at once.
+//! commands are evaluated at once. Their answers still need a [lease](crate::replication::lease) or a quorum.
 //!
 //! Only a node that takes itself for the coordinator may claim: every claim deposes the current
 //! one. A node that just wants to hold what it should pulls, and claims nothing.
@@ -451,9 +451,16 @@ impl HeldTerms {
         });
     }
 
-    /// Whether enough other owners of a region know no later term than this one.
-    pub(super) async fn still_holds(&self, region: Region, term: Term, others: usize) -> bool {
-        self.outlived(&[(region, term, others)]).await.is_empty()
+    /// Whether a peer confirms that it knows no later term than this one.
+    pub(in crate::replication) async fn is_latest_at(
+        &self,
+        peer: NodeId,
+        partition: Partition,
+        term: Term,
+    ) -> bool {
+        let claim = Claims::from([(peer, vec![(partition, term)])]);
+        let claimed = self.ask_for_grants(claim, |_| false, Duration::ZERO).await;
+        claimed.granted.contains_key(&partition)
     }
 
     /// The regions whose term too few owners confirm. Each entry of `held` has a region, its term,

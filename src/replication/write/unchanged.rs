@@ -1,5 +1,7 @@
-//! Writes that changed nothing. A strict one is answered only after W owners have what it found,
-//! and then have confirmed the term.
+//! Writes that changed nothing, or failed on what they found. They send no delta, so no replica would report a later term.
+//!
+//! A strict one is answered only after W owners have what it found, and then have confirmed the term. For a sloppy one the
+//! confirmed term is enough; if the owners are away, it reads from W replicas instead.
 
 use std::sync::Arc;
 
@@ -11,17 +13,44 @@ use super::fan_out::Nodes;
 use super::write_error::WriteError;
 use crate::base::id::{Region, Term};
 use crate::causality::Dot;
+use crate::cluster::ClusterView;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::{Answer, CommandError};
 use crate::replication::quorum::Need;
 use crate::replication::read::Asking;
-use crate::replication::{Coordinator, Finished, Task};
-use crate::resp::Reply;
+use crate::replication::{Coordinator, Finished, Started, Task};
 
 /// A write that has started over this often pauses before each further time: what is in its way may last for a lease's length.
 const REPEATS_AT_ONCE: u32 = 8;
 /// Each repeat is polled from within the one before it, and so takes room on the thread's stack.
 const MAX_REPEATS: u32 = 64;
 
+/// Whether an answer says something about rows, and its quorum is more than this node.
+fn needs_peers(need: Need, answer: &Answer) -> bool {
+    let is_about_rows = matches!(
+        answer,
+        Ok(_) | Err(CommandError::Refused(_) | CommandError::Hindered(Obstacle::NoGroup, _))
+    );
+    is_about_rows && (need.strict || need.replicas > 1)
+}
+
 impl Coordinator {
+    /// Like [`Coordinator::found`], but replies at once where no peer has to be asked.
+    pub(super) fn start_found(
+        self: Arc<Self>,
+        view: &ClusterView,
+        writing: Writing,
+        answer: Answer,
+        term: Term,
+    ) -> Started {
+        let Writing { region, need, .. } = writing;
+        if !needs_peers(need, &answer) || !need.strict && self.leases.hold_and_renew(view, region) {
+            Started::Done(self.answer_unchanged(&writing, answer))
+        } else {
+            Started::Later(Box::pin(self.found(writing, answer, term)))
+        }
+    }
+
     /// Replies to a write that changed nothing. The state that it found may come from an
     /// unacknowledged write that only this node has, so a strict write replies once W replicas have
     /// that state. If they knew more, the command is evaluated again: a disk that was rolled back
@@ -29,14 +58,23 @@ impl Coordinator {
     pub(super) async fn found(
         self: Arc<Self>,
         mut writing: Writing,
-        reply: Reply,
+        answer: Answer,
         term: Term,
     ) -> Finished {
         let Writing { region, need, .. } = writing;
-        if !need.strict {
-            return self.finished(&writing, reply, None, []);
+        if !needs_peers(need, &answer) {
+            return self.answer_unchanged(&writing, answer);
         }
         let before = self.known_of(region, &writing.task);
+        if !need.strict {
+            if self.is_confirmed(region, term).await {
+                return self.answer_unchanged(&writing, answer);
+            }
+            // Only once: two sloppy coordinators may go on deposing each other.
+            if writing.repeats == 0 && self.replica.terms().latest(region.partition) != term {
+                return self.decide_again(writing).await;
+            }
+        }
         if let Err(error) = self
             .replica
             .committer()
@@ -52,7 +90,7 @@ impl Coordinator {
             }
         }
         // In this order: a later coordinator then pulls what was found, before it reads under leases.
-        if !self.is_confirmed(region, term).await {
+        if need.strict && !self.is_confirmed(region, term).await {
             return self.decide_again(writing).await;
         }
         // Evaluate again only once, since concurrent writes change the rows too.
@@ -61,15 +99,18 @@ impl Coordinator {
         {
             return self.decide_again(writing).await;
         }
-        self.finished(&writing, reply, None, [])
+        self.answer_unchanged(&writing, answer)
     }
 
     /// Whether enough owners know no later term, or have promised to grant none.
     async fn is_confirmed(&self, region: Region, term: Term) -> bool {
-        let write = self.quorums.write_of(region.db).into();
-        let others = self.terms.others_to_hear(region, write);
-        self.leases.hold(region) && self.terms.authoritative(region.partition) == Some(term)
-            || self.terms.still_holds(region, term, others).await
+        self.leases.unconfirmed(&[(region, term)]).await.is_empty()
+    }
+
+    fn answer_unchanged(&self, writing: &Writing, answer: Answer) -> Finished {
+        answer.map_or_else(Finished::from, |reply| {
+            self.finished(writing, reply, None, [])
+        })
     }
 
     /// Starts over with a write of which nothing is committed.
@@ -117,7 +158,7 @@ impl Coordinator {
         let replicas = need.asked.min(replica_slots.owners[side]);
         let counting = replica_slots
             .iter()
-            .filter(|replica_slot| replica_slot.counts(side, true))
+            .filter(|replica_slot| replica_slot.counts(side, need.strict))
             .map(|replica_slot| replica_slot.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let have = here.len();
@@ -131,7 +172,7 @@ impl Coordinator {
             others,
             candidates,
             timeout: self.timeout / 2,
-            repairs: true,
+            repairs: need.strict,
         };
         match self.hear_rows(region, &rows, &asking).await {
             Ok(heard) if heard.len() >= others => Ok(()),

@@ -31,7 +31,7 @@ use crate::replication::scripts::script::wants_more;
 use crate::replication::scripts::transaction;
 use crate::replication::{Finished, Started};
 use crate::resp::{Arguments, Reply};
-use crate::server::dispatch::{Wrote, touched};
+use crate::server::dispatch::touched;
 use crate::storage::Ticket;
 
 /// Most commands of one transaction that wait for others at once.
@@ -133,7 +133,7 @@ impl Connection {
                 self.show(Some(spec), &args);
                 let (started, _) =
                     self.server
-                        .start(node, &mut self.session, Ok(spec), args, self.wrote);
+                        .start(node, &mut self.session, Ok(spec), args, &self.wrote);
                 let finished = finished(started).await.0;
                 if self.session.multi.is_none() {
                     self.queue.clear();
@@ -406,7 +406,7 @@ impl Connection {
             return (finished, None);
         }
         let mut done = Vec::with_capacity(queue.len());
-        let mut last = None;
+        let (mut last, mut noted) = (None, 0);
         let mut waiting = Vec::new();
         let mut taken = HashSet::new();
         for queued in queue {
@@ -417,13 +417,14 @@ impl Connection {
             if !may_overlap || waiting.len() >= SIDE_BY_SIDE {
                 take_answer(&mut done, &mut waiting).await;
                 taken.clear();
-                self.wrote = last_write(&done).or(self.wrote);
+                self.note_writes(&done[noted..]);
+                noted = done.len();
             }
             node.replica().keep_up().await;
             let Queued { spec, args, .. } = queued;
             let (started, _) =
                 self.server
-                    .start(node, &mut self.session, Ok(spec), args, self.wrote);
+                    .start(node, &mut self.session, Ok(spec), args, &self.wrote);
             let finished = match started {
                 Started::Later(later) | Started::Replicating(later) => {
                     waiting.push((done.len(), later));
@@ -442,21 +443,27 @@ impl Connection {
             }
         }
         take_answer(&mut done, &mut waiting).await;
-        self.wrote = last_write(&done).or(self.wrote);
+        self.note_writes(&done[noted..]);
         done.iter().for_each(|(spec, finished)| {
             self.server
                 .stats
                 .ran(spec, Duration::ZERO, finished.reply.is_error())
         });
         let replies = done.into_iter().map(|(_, finished)| finished.reply);
-        (Finished::done(Reply::array(replies), self.wrote), last)
+        (Finished::done(Reply::array(replies), None), last)
+    }
+
+    fn note_writes(&mut self, done: &[(&'static Spec, Finished)]) {
+        for (_, finished) in done {
+            self.wrote.note(&finished.wrote, self.is_alone);
+        }
     }
 
     async fn run_queued(&mut self, node: &Arc<Node>, queued: Queued) -> (Finished, Option<Ticket>) {
         let (spec, began) = (queued.spec, Instant::now());
         let (started, _) =
             self.server
-                .start(node, &mut self.session, Ok(spec), queued.args, self.wrote);
+                .start(node, &mut self.session, Ok(spec), queued.args, &self.wrote);
         let (finished, ticket) = finished(started).await;
         self.server
             .stats
@@ -478,10 +485,6 @@ async fn take_answer(
             *place = finished;
         }
     }
-}
-
-fn last_write(done: &[(&'static Spec, Finished)]) -> Wrote {
-    done.iter().rev().find_map(|(_, finished)| finished.wrote)
 }
 
 /// The answer of an EXEC of which a watched key has changed, or cannot be looked at.

@@ -11,12 +11,11 @@ use futures_util::future::try_join_all;
 use self::link::Link;
 pub use self::link::LinkPool;
 use super::Server;
-use super::dispatch::Wrote;
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::dump::migrate::Migration;
 use crate::config::Requirement;
 use crate::replication::migrate::Dumped;
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::{Coordinator, Finished, Started, Task, Wrote};
 use crate::resp::{Reply, encode_command};
 
 /// Keys that are in memory at once.
@@ -76,7 +75,7 @@ impl Server {
             migration,
             link: None,
             refused: None,
-            wrote: None,
+            wrote: Wrote::default(),
         };
         Started::Later(coordinator.detached(async move {
             let result = transfer.run().await;
@@ -138,7 +137,7 @@ impl Transfer {
         let mut changed = Vec::new();
         for (deleted, dumped) in try_join_all(deletions).await?.into_iter().zip(restored) {
             match deleted {
-                Some(done) => self.wrote = done.wrote,
+                Some(done) => self.wrote.append(&done.wrote),
                 None => changed.push(dumped.key),
             }
         }

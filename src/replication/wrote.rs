@@ -1,0 +1,146 @@
+//! What a command and a connection have written, for [`WAIT`](super::wait).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+
+use crate::base::id::{ActorId, Region};
+use crate::causality::Dot;
+
+/// The writes of one command, each as its region and its last dot.
+#[derive(Debug, Clone, Default)]
+pub struct Wrote(SmallVec<[(Region, Dot); 1]>);
+
+impl Wrote {
+    /// The last write, if there was one.
+    pub fn last(&self) -> Option<(Region, Dot)> {
+        self.0.last().copied()
+    }
+
+    /// Adds later writes. Of one actor's in a region only the first and the last are kept, since a script may make millions.
+    pub fn append(&mut self, later: &Wrote) {
+        for (region, dot) in &later.0 {
+            let is_alike =
+                |at: &usize| self.0[*at].0 == *region && self.0[*at].1.actor == dot.actor;
+            if let Some(second) = (0..self.0.len()).filter(is_alike).nth(1) {
+                self.0.swap_remove(second);
+            }
+            self.0.push((*region, *dot));
+        }
+    }
+
+    /// These writes and later ones.
+    #[must_use]
+    pub fn and(mut self, later: &Wrote) -> Wrote {
+        self.append(later);
+        self
+    }
+}
+
+impl From<Option<(Region, Dot)>> for Wrote {
+    #[inline]
+    fn from(write: Option<(Region, Dot)>) -> Wrote {
+        write.map_or_else(Wrote::default, |write| Wrote(SmallVec::from_buf([write])))
+    }
+}
+
+impl<'a> FromIterator<&'a Wrote> for Wrote {
+    fn from_iter<I: IntoIterator<Item = &'a Wrote>>(parts: I) -> Wrote {
+        Wrote(parts.into_iter().flat_map(|it| &it.0).copied().collect())
+    }
+}
+
+/// A region, and the actor that coordinated writes to it.
+pub(super) type Origin = (Region, ActorId);
+
+/// The dots of one origin from a connection's first write to its last. Those of other connections lie between them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DotSpan {
+    pub first: u64,
+    pub last: u64,
+    /// How many nodes are known to have them all: stored, and synced.
+    pub copies: [u8; 2],
+}
+
+impl DotSpan {
+    /// In place of a number of copies: all owners have it, or it was reported as lost.
+    pub const SETTLED: u8 = u8::MAX;
+
+    fn of(dot: Dot) -> DotSpan {
+        DotSpan {
+            first: dot.counter,
+            last: dot.counter,
+            copies: [0; 2],
+        }
+    }
+}
+
+/// The writes of a connection. A clone shares what is learned about their copies.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionWrites {
+    latest: Option<(Region, Dot)>,
+    spans: Option<Arc<Mutex<BTreeMap<Origin, DotSpan>>>>,
+}
+
+impl ConnectionWrites {
+    /// Notes the writes of a command. A node that is alone keeps only the last: any later owner begins by pulling them all.
+    #[inline]
+    pub fn note(&mut self, wrote: &Wrote, is_alone: bool) {
+        if is_alone {
+            self.latest = wrote.last().or(self.latest);
+        } else {
+            wrote.0.iter().for_each(|write| self.note_one(*write));
+        }
+    }
+
+    fn note_one(&mut self, (region, dot): (Region, Dot)) {
+        // No dot: a coordinator of 0.2.0 issues none for a removal.
+        if dot.counter == 0 {
+            return;
+        }
+        self.latest = Some((region, dot));
+        let mut spans = self.spans.get_or_insert_default().lock();
+        let mut new = DotSpan::of(dot);
+        let span = spans.entry((region, dot.actor)).or_insert(new);
+        if span.copies[0] != DotSpan::SETTLED {
+            (new.first, new.last) = (span.first.min(new.first), span.last.max(new.last));
+        }
+        *span = new;
+    }
+
+    /// The spans that are not settled. That of the last write is always among them, and counted anew.
+    pub(super) fn open(&self, synced: bool) -> BTreeMap<Origin, DotSpan> {
+        let mut open = BTreeMap::<Origin, DotSpan>::new();
+        if let Some(spans) = &self.spans {
+            let is_open = |it: &(_, &DotSpan)| it.1.copies[usize::from(synced)] != DotSpan::SETTLED;
+            open.extend(spans.lock().iter().filter(is_open).map(|it| (*it.0, *it.1)));
+        }
+        if let Some((region, dot)) = self.latest {
+            let span = open.entry((region, dot.actor)).or_insert(DotSpan::of(dot));
+            span.copies = [0; 2];
+        }
+        open
+    }
+
+    /// Records the copies of the span that ends at `last`, so that the next `WAIT` need not ask again.
+    pub(super) fn confirm(&self, origin: Origin, last: u64, synced: bool, copies: u8) {
+        if let Some(spans) = &self.spans
+            && let Some(span) = spans.lock().get_mut(&origin)
+            && span.last == last
+        {
+            span.copies[0] = span.copies[0].max(copies);
+            span.copies[usize::from(synced)] = copies;
+        }
+    }
+}
+
+impl From<Option<(Region, Dot)>> for ConnectionWrites {
+    fn from(latest: Option<(Region, Dot)>) -> ConnectionWrites {
+        ConnectionWrites {
+            latest,
+            spans: None,
+        }
+    }
+}
