@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::client::{NodeClient, field, items, text};
-use super::survey::{Entrance, SurveyedNode, connect};
+use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::resp::Reply;
 use crate::storage::DAMAGE_HELP;
 
@@ -19,7 +19,7 @@ pub(super) async fn run(entrance: &Entrance, client: &mut NodeClient) -> io::Res
     let members = client.ask(&["DYNAMO.NODES"])?;
     let mut nodes: Vec<_> = items(&members).iter().map(SurveyedNode::of).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let results = join_all(nodes.iter().map(|node| scrub(entrance.at(node)))).await;
+    let results = join_all(nodes.iter().map(|node| scrub(entrance, node))).await;
     let (mut rows, mut is_intact) = (Vec::new(), true);
     for (node, result) in nodes.into_iter().zip(results) {
         let problem = result
@@ -40,8 +40,8 @@ pub(super) async fn run(entrance: &Entrance, client: &mut NodeClient) -> io::Res
     Ok((Reply::Array(rows), is_intact))
 }
 
-async fn scrub(entrance: Entrance) -> io::Result<Reply> {
-    let mut client = connect(&entrance)?;
+async fn scrub(entrance: &Entrance, node: &SurveyedNode) -> io::Result<Reply> {
+    let mut client = connect_to(entrance, node)?;
     client.ask(&["DYNAMO.SCRUB", "NOW"])?;
     loop {
         sleep(LOOK).await;
