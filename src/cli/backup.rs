@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::client::{NodeClient, field, items, text};
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::commands::core::known_error::KnownError;
+use crate::node::BackupCoverage;
 use crate::resp::Reply;
 
 /// How often to ask whether a node is through.
@@ -18,37 +19,117 @@ const LOOK: Duration = Duration::from_millis(100);
 pub(super) struct Report {
     /// One row for each node that took part.
     pub(super) nodes: Vec<Reply>,
+    /// What the user should know although it has succeeded.
+    pub(super) warnings: Vec<String>,
     /// One line that says why it failed.
     pub(super) failure: Option<String>,
 }
 
-impl Report {
-    fn new(nodes: Vec<Reply>, failed: &str) -> Report {
-        let error = nodes
-            .iter()
-            .map(|row| field(row, "error"))
-            .find(|error| **error != Reply::Nil);
-        let failure =
-            error.map(|error| format!("{failed}: {}", text(error).trim_start_matches("ERR ")));
-        Report { nodes, failure }
+/// How a node's work has ended.
+struct NodeOutcome {
+    node: String,
+    /// Its last reply to `DYNAMO.BACKUP`; nil if there was none.
+    status: Reply,
+    error: Option<String>,
+}
+
+impl NodeOutcome {
+    fn new(node: String, ended: io::Result<Reply>) -> NodeOutcome {
+        let error = match &ended {
+            Ok(status) => Some(text(field(status, "error"))).filter(|error| !error.is_empty()),
+            Err(error) => Some(error.to_string()),
+        };
+        NodeOutcome {
+            node,
+            status: ended.unwrap_or(Reply::Nil),
+            error,
+        }
+    }
+
+    fn is(&self, known: KnownError) -> bool {
+        self.error.as_deref().and_then(KnownError::of_text) == Some(known)
+    }
+
+    fn why(&self) -> Option<&str> {
+        Some(self.error.as_ref()?.trim_start_matches("ERR "))
+    }
+
+    fn list(&self, name: &str) -> Vec<String> {
+        items(field(&self.status, name)).iter().map(text).collect()
+    }
+
+    /// `None` from a node of 0.2.0.
+    fn coverage(&self) -> Option<BackupCoverage> {
+        (*field(&self.status, "missing") != Reply::Nil).then(|| BackupCoverage {
+            complete: text(field(&self.status, "complete")).parse().ok(),
+            missing: self.list("missing"),
+            unreachable: self.list("unreachable"),
+        })
+    }
+
+    fn row(&self) -> Reply {
+        let said = |name| field(&self.status, name).clone();
+        Reply::map([
+            ("node", Reply::bulk(self.node.clone())),
+            ("stage", said("stage")),
+            ("regions", said("regions")),
+            ("rows", said("rows")),
+            ("took-ms", said("took-ms")),
+            ("error", self.error.clone().map_or(Reply::Nil, Reply::bulk)),
+        ])
     }
 }
 
-/// Has all nodes write the backup `name` at the same time.
+/// Has all nodes write the backup `name` at the same time. With `partial`, one node's file is a success.
 pub(super) async fn make(
     entrance: &Entrance,
     client: &mut NodeClient,
     name: &str,
+    partial: bool,
 ) -> io::Result<Report> {
     let members = client.ask(&["DYNAMO.NODES"])?;
     let begun = items(&members)
         .iter()
         .map(SurveyedNode::of)
         .map(|node| (begin(entrance, &node, &["DYNAMO.BACKUP", name]), node.name));
-    let rows =
-        join_all(begun.map(|(begun, node)| async move { row(node, wait(begun, name).await) }))
-            .await;
-    Ok(Report::new(rows, "not all nodes have written theirs"))
+    let ended =
+        begun.map(|(begun, node)| async move { NodeOutcome::new(node, wait(begun, name).await) });
+    let outcomes = join_all(ended).await;
+    let (warning, failure) = match shortfall(&outcomes) {
+        why if outcomes.iter().all(|one| one.error.is_some()) => (None, why),
+        why if partial => (why, None),
+        why => (
+            None,
+            why.map(|why| format!("{why}; add 'partial' to accept that")),
+        ),
+    };
+    Ok(Report {
+        nodes: outcomes.iter().map(NodeOutcome::row).collect(),
+        warnings: warning.into_iter().collect(),
+        failure,
+    })
+}
+
+/// What a backup that was just made lacks.
+fn shortfall(outcomes: &[NodeOutcome]) -> Option<String> {
+    if let Some(why) = outcomes.iter().find_map(NodeOutcome::why) {
+        let failed = outcomes.iter().filter(|one| one.error.is_some());
+        let mut nodes: Vec<&str> = failed.map(|one| one.node.as_str()).collect();
+        nodes.sort_unstable();
+        return Some(format!(
+            "not all nodes have written theirs: {why}; the backup lacks the files of {}",
+            nodes.join(", ")
+        ));
+    }
+    // The node that finished last has seen the most.
+    let seen: Vec<BackupCoverage> = outcomes
+        .iter()
+        .map(NodeOutcome::coverage)
+        .collect::<Option<_>>()?;
+    let best = seen.iter().min_by_key(|coverage| coverage.missing.len())?;
+    (best.complete == Some(false)).then(|| {
+        format!("the backup is incomplete: {}, so the nodes do not share one backup-location or do not reach each other", best.gaps())
+    })
 }
 
 /// The backups that the node of `client` sees.
@@ -61,8 +142,8 @@ pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     }
 }
 
-/// Restores the backup `name`: through the node of `client` if the location is shared, else on the nodes that have
-/// files of it. `options` are those of `DYNAMO.RESTORE`.
+/// Restores the backup `name`: through the node of `client` if that can read all files, else on the nodes that have
+/// some. `options` are those of `DYNAMO.RESTORE`.
 pub(super) async fn restore(
     entrance: &Entrance,
     client: &mut NodeClient,
@@ -71,41 +152,48 @@ pub(super) async fn restore(
 ) -> io::Result<Report> {
     let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let asked = items(&members)
-        .iter()
-        .filter(|member| !shared || *field(member, "myself") == Reply::Bool(true));
-    let mut rows = Vec::new();
-    for node in asked.map(SurveyedNode::of) {
-        let status = wait(
-            begin(
-                entrance,
-                &node,
-                &[&["DYNAMO.RESTORE", name], options].concat(),
-            ),
-            name,
-        )
-        .await;
-        let restored = status
-            .iter()
-            .filter(|status| *field(status, "error") == Reply::Nil);
-        for file in restored.flat_map(|status| items(field(status, "skipped"))) {
-            eprintln!("{} is damaged and was left out", text(file));
+    let reads_all = shared || options.contains(&"anew");
+    let partial = options.contains(&"partial");
+    let words = [&["DYNAMO.RESTORE", name], options].concat();
+    let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
+    for member in items(&members) {
+        let node = SurveyedNode::of(member);
+        if reads_all && *field(member, "myself") != Reply::Bool(true) {
+            continue;
         }
-        let row = row(node.name, status);
-        // To write keys anew, one node reads the files of all.
-        let done = options.contains(&"anew") && *field(&row, "error") == Reply::Nil;
-        let failure = KnownError::of_text(&text(field(&row, "error")));
-        if shared || failure != Some(KnownError::NoBackup) {
-            rows.push(row);
+        if partial && *field(member, "live") != Reply::Bool(true) {
+            warnings.push(format!(
+                "{} is down: any files that it has were left out",
+                node.name
+            ));
+            continue;
         }
-        if done {
-            break;
-        }
+        let ended = wait(begin(entrance, &node, &words), name).await;
+        outcomes.push(NodeOutcome::new(node.name, ended));
     }
-    if rows.is_empty() {
+    outcomes.retain(|one| shared || !one.is(KnownError::NoBackup));
+    if outcomes.is_empty() {
         return Err(io::Error::other(format!("no node has a backup {name}")));
     }
-    Ok(Report::new(rows, "not all of it was taken in"))
+    let restored = outcomes.iter().find(|one| one.error.is_none());
+    if let Some(restored) = restored {
+        let skipped = outcomes.iter().flat_map(|one| one.list("skipped"));
+        warnings.extend(skipped.map(|file| format!("{file} is damaged and was left out")));
+        let doubted = restored
+            .coverage()
+            .filter(|coverage| coverage.complete != Some(true));
+        warnings.extend(
+            doubted.map(|coverage| format!("The backup may lack keys: {}", coverage.gaps())),
+        );
+    }
+    // A partial restore needs an intact file on some node, not on each.
+    let counts = |one: &&NodeOutcome| restored.is_none() || !one.is(KnownError::AllDamaged);
+    let why = outcomes.iter().filter(counts).find_map(NodeOutcome::why);
+    Ok(Report {
+        nodes: outcomes.iter().map(NodeOutcome::row).collect(),
+        warnings,
+        failure: why.map(|why| format!("not all of it was taken in: {why}")),
+    })
 }
 
 fn begin(entrance: &Entrance, node: &SurveyedNode, words: &[&str]) -> io::Result<NodeClient> {
@@ -132,20 +220,4 @@ async fn poll(client: &mut NodeClient, command: &str) -> io::Result<Reply> {
         }
         sleep(LOOK).await;
     }
-}
-
-fn row(node: String, written: io::Result<Reply>) -> Reply {
-    let (status, error) = match written {
-        Ok(status) => (status, None),
-        Err(error) => (Reply::Nil, Some(error.to_string())),
-    };
-    let said = |name| field(&status, name).clone();
-    Reply::map([
-        ("node", Reply::bulk(node)),
-        ("stage", said("stage")),
-        ("regions", said("regions")),
-        ("rows", said("rows")),
-        ("took-ms", said("took-ms")),
-        ("error", error.map_or_else(|| said("error"), Reply::bulk)),
-    ])
 }

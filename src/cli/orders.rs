@@ -80,7 +80,7 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ),
     (
         "backup",
-        "NAME",
+        "NAME [partial]",
         "Have every node write a backup of that name, to a directory or a bucket",
     ),
     ("backups", "", "List the backups"),
@@ -220,7 +220,9 @@ impl Order {
             ["backup" | "restore", name, ..] if name.contains('/') => Err(io::Error::other(
                 "a backup has a name, such as 'nightly'; its directory or bucket is the nodes' setting backup-location",
             )),
-            ["backup", name] => self.conclude(backup::make(entrance, client, name).await?),
+            ["backup", name] | ["backup", name, "partial"] => {
+                self.conclude(backup::make(entrance, client, name, words.len() > 2).await?)
+            }
             ["backups"] => {
                 self.show(&backup::list(client).await?);
                 Ok(true)
@@ -248,6 +250,7 @@ impl Order {
 
     fn conclude(&self, report: backup::Report) -> io::Result<bool> {
         self.show(&Reply::Array(report.nodes));
+        report.warnings.iter().for_each(|line| eprintln!("{line}"));
         report
             .failure
             .map_or(Ok(true), |why| Err(io::Error::other(why)))

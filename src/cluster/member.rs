@@ -25,13 +25,16 @@ const UNDECIDED: u8 = 2;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
-pub const FEATURES: u64 = REQUIRED_FEATURES | OUTCOMES | IDENTITY;
+pub const FEATURES: u64 = REQUIRED_FEATURES | OUTCOMES | IDENTITY | BACKUP_CATALOG;
 
 /// The node reads the outcome of a forwarded command beside its reply ([`crate::peer::Response::Finished`]).
 pub const OUTCOMES: u64 = 1 << 13;
 
 /// The node reads who has answered its handshake, and checks that itself: see rule 15 (identity).
 pub const IDENTITY: u64 = 1 << 14;
+
+/// The node answers [`crate::peer::Request::BackupCatalog`].
+pub const BACKUP_CATALOG: u64 = 1 << 17;
 
 /// The bits of 0.2.0, the oldest version that may be a peer. It checks them one by one, so they stay announced. Here only
 /// the handshake checks them: a member's stored record lacks some until that member has started on a later version.

@@ -17,6 +17,8 @@ pub struct BackupConfig {
     pub schedule: Option<Schedule>,
     /// How many complete scheduled backups are kept; 0: all.
     pub keep: usize,
+    /// Whether `keep` was set, and is not just the default.
+    pub keep_is_set: bool,
 }
 
 /// The value of `backup-location`.
@@ -78,6 +80,7 @@ impl BackupConfig {
             location,
             schedule,
             keep: values.number("backup-keep")?,
+            keep_is_set: values.is_set("backup-keep"),
         })
     }
 }

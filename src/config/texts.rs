@@ -44,6 +44,11 @@ impl Values {
         self.given.insert(directive.name, text);
     }
 
+    /// Whether a setting was given, be it with its default.
+    pub(super) fn is_set(&self, name: &str) -> bool {
+        self.given.contains_key(name)
+    }
+
     pub(super) fn named(&self, name: &'static str) -> &str {
         table::find(name).map_or("", |directive| self.text(directive))
     }

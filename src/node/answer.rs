@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +15,7 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use tokio::time::Instant;
 
 use super::Node;
-use super::backup::read_frame;
+use super::backup::{read_catalog, read_frame};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
@@ -29,7 +31,6 @@ use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::trace::{Trace, fold};
 use crate::replication::{Finished, Started, Task};
 use crate::storage::Ticket;
-use crate::storage::backup::FramePosition;
 
 /// What will be answered.
 pub(super) type Answer = BoxFuture<'static, Response>;
@@ -178,7 +179,12 @@ impl Node {
                 name,
                 number,
                 place,
-            } => self.frame_of_backup(name, number, place),
+            } => self.read_of_backup(name, move |root, name| {
+                read_frame(&root.join(name), number, place).map(Response::Backup)
+            }),
+            Request::BackupCatalog(name) => self.read_of_backup(name, |root, name| {
+                read_catalog(root, name).map(|entry| Response::BackupCatalog(Box::new(entry)))
+            }),
             Request::Incarnation(region) => {
                 now(Response::Number(self.replica().incarnation(region)))
             }
@@ -506,20 +512,20 @@ impl Node {
         .boxed()
     }
 
-    fn frame_of_backup(
+    /// Answers with what `read` finds, given the directory of all backups and the name of one.
+    fn read_of_backup(
         self: &Arc<Self>,
         name: String,
-        number: u32,
-        place: FramePosition,
+        read: impl FnOnce(&Path, &str) -> io::Result<Response> + Send + 'static,
     ) -> Answer {
         if !names_backup(name.as_bytes()) {
             return now(Response::Refused(PeerRefusal::BadBackupName));
         }
         let this = self.clone();
         async move {
-            let directory = this.options.backups.join(name);
-            match blocking(&*this.env, move || read_frame(&directory, number, place)).await {
-                Some(Ok(read)) => Response::Backup(read),
+            let root = this.options.backups.clone();
+            match blocking(&*this.env, move || read(&root, &name)).await {
+                Some(Ok(response)) => response,
                 Some(Err(error)) => refused(error),
                 None => Response::Refused(PeerRefusal::Stopping),
             }
@@ -596,6 +602,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Enough(_)
             | Request::Progress(_)
             | Request::Writing(_)
+            | Request::BackupCatalog(_)
             | Request::Backup { .. }
     )
 }

@@ -13,8 +13,10 @@ mod anew;
 mod backup_error;
 mod frame;
 mod history;
+mod inventory;
 mod listing;
 mod restore;
+mod retention;
 mod site;
 mod write;
 
@@ -22,11 +24,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 pub use self::backup_error::BackupError;
+pub(super) use self::inventory::read_catalog;
+pub use self::inventory::{BackupCoverage, BackupInventory};
 pub use self::listing::Listing;
 use self::site::Site;
 use super::handoff::Handoff;
@@ -41,6 +46,9 @@ use crate::storage::{Change, Space};
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
 
+/// How long another node may take to read a frame or a directory.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How this node's backups have gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastBackup {
@@ -48,6 +56,8 @@ pub struct LastBackup {
     pub good_ms: Option<u64>,
     /// Whether the latest attempt since the node started has failed.
     pub failed: bool,
+    /// Whether so many nodes were down that the latest one is incomplete. Writing this node's file again would not help.
+    pub incomplete: bool,
 }
 
 /// What is being done with backups, or was done last.
@@ -69,6 +79,8 @@ pub struct BackupStatus {
     pub error: Option<String>,
     /// Damaged files that a partial restore left out.
     pub skipped: Vec<String>,
+    /// What the backup lacked when this node had written its file, or when the restore began.
+    pub coverage: BackupCoverage,
 }
 
 impl BackupStatus {
@@ -158,6 +170,7 @@ impl Backups {
         *last = LastBackup {
             good_ms: good_ms.or(last.good_ms),
             failed: good_ms.is_none(),
+            ..*last
         };
         let Some(good_ms) = good_ms else { return };
         let change = Change::put(Space::Node, LAST_GOOD_KEY, good_ms.to_be_bytes().to_vec());
@@ -181,6 +194,7 @@ impl Backups {
             Mutex::new(LastBackup {
                 good_ms,
                 failed: false,
+                incomplete: false,
             })
         })
     }
@@ -198,10 +212,7 @@ impl Backups {
         }
         let owned = name.to_owned();
         self.begin(name, BackupStage::Writing, move |this| async move {
-            let site = Site {
-                location: this.location(&config, reserve).await?,
-                name: owned,
-            };
+            let site = this.site(&owned, &config, reserve).await?;
             this.write_backup(&site, &config).await?;
             tracing::info!(
                 "Backup {} was written to {} and verified",
@@ -294,8 +305,8 @@ fn files_of(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The frame at a place of one of the files of a backup, and where the next one begins; none behind the last, and of a file that
-/// is not there.
+/// The frame at a place of one of the files of a backup, and where the next one begins; none behind the last, and at the
+/// beginning of a file that is not there.
 pub(super) fn read_frame(
     directory: &Path,
     number: u32,
@@ -306,7 +317,11 @@ pub(super) fn read_frame(
         _ => Err(error),
     })?;
     let Some(file) = files.get(number as usize) else {
-        return Ok(None);
+        return if place.at == 0 {
+            Ok(None)
+        } else {
+            Err(io::Error::other(BackupError::FileRemoved))
+        };
     };
     let mut reader = BackupReader::resume(file, place)?;
     Ok(reader.read()?.map(|frame| (frame, reader.place())))

@@ -30,7 +30,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-pub use self::backup::{BackupError, BackupStage, BackupStatus, Backups, LastBackup, Listing};
+pub use self::backup::{
+    BackupCoverage, BackupError, BackupInventory, BackupStage, BackupStatus, Backups, LastBackup,
+    Listing,
+};
 pub use self::catch_up::CatchUp;
 pub use self::current::CurrentNode;
 pub use self::describe::{Describes, NoDescription};

@@ -148,6 +148,10 @@ impl Request {
                 put_bytes(out, from);
                 due.put(out);
             }
+            Request::BackupCatalog(name) => {
+                out.put_u8(60);
+                put_bytes(out, name.as_bytes());
+            }
             Request::Backup {
                 name,
                 number,
@@ -336,6 +340,7 @@ impl Request {
                 from: reader.bytes()?,
                 due: Clock::read(reader)?,
             },
+            60 => Request::BackupCatalog(reader.text()?),
             47 => Request::Backup {
                 name: reader.text()?,
                 number: reader.u32()?,

@@ -27,6 +27,7 @@ use crate::model::{Delta, KeySet};
 use crate::replica::{Described, HeldVersions, RangeFindings, Snapshot, Tally};
 use crate::resp::{Reply, ReplyShape};
 use crate::storage::backup::FramePosition;
+use crate::storage::backup::catalog::CatalogEntry;
 
 /// What one node asks of another.
 #[derive(Debug, Clone)]
@@ -138,6 +139,8 @@ pub enum Request {
         /// Commands wait for it.
         catch_up: bool,
     },
+    /// Which files of this backup are in your data directory?
+    BackupCatalog(String),
     /// What lies at this place of one of your files of a backup?
     Backup {
         /// Which backup.
@@ -334,6 +337,8 @@ pub enum Response {
     Compared(RangeFindings),
     /// What lives of some versions.
     Held(HeldVersions),
+    /// The files of a backup in the node's data directory.
+    BackupCatalog(Box<CatalogEntry>),
     /// A frame of a backup, and where the next one begins; none behind the last, and of a file that is not there.
     Backup(Option<(Bytes, FramePosition)>),
     /// A number.

@@ -14,6 +14,7 @@
 
 mod access;
 pub mod admin;
+mod backup;
 pub mod clients;
 pub mod connection;
 pub mod dispatch;

@@ -6,8 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use super::Server;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::Standing;
@@ -15,7 +13,7 @@ use crate::cluster::{ClusterView, Membership, Opinion, Placement};
 use crate::commands::core::host::Host;
 use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupError, BackupStatus, Listing, Unverified};
+use crate::node::{BackupError, Unverified};
 use crate::replica::HintStats;
 use crate::replication::repair::throttle::Slice;
 use crate::replication::trace::shown;
@@ -231,129 +229,6 @@ impl Server {
             }
         };
         Ok(int(pairs as u64))
-    }
-
-    /// What is being done with backups, or was done last.
-    fn backups(&self) -> Reply {
-        let BackupStatus {
-            stage,
-            name,
-            began_ms,
-            ended_ms,
-            regions,
-            rows,
-            error,
-            skipped,
-        } = self.node().backups.backup_status();
-        let text = |text: String| {
-            if text.is_empty() {
-                Reply::Nil
-            } else {
-                Reply::bulk(text)
-            }
-        };
-        let end = if ended_ms > 0 {
-            ended_ms
-        } else {
-            self.now_ms()
-        };
-        Reply::map([
-            ("stage", Reply::bulk_static(stage.name())),
-            ("name", text(name)),
-            ("running", Reply::Bool(began_ms > 0 && ended_ms == 0)),
-            (
-                "took-ms",
-                if began_ms > 0 {
-                    int(end.saturating_sub(began_ms))
-                } else {
-                    Reply::Nil
-                },
-            ),
-            ("regions", int(regions)),
-            ("rows", int(rows)),
-            ("error", text(error.unwrap_or_default())),
-            (
-                "skipped",
-                Reply::array(skipped.into_iter().map(Reply::bulk)),
-            ),
-            (
-                "shared",
-                Reply::Bool(self.settings.config().backup.location.is_some()),
-            ),
-            (
-                "last-good-ms",
-                self.node()
-                    .backups
-                    .last_backup()
-                    .good_ms
-                    .map_or(Reply::Nil, int),
-            ),
-        ])
-    }
-
-    /// Begins a backup with the present settings.
-    pub fn begin_backup(&self, name: &str) -> Result<(), BackupError> {
-        // The margin makes the backup fail before writes of clients do.
-        let least = self.disk.lock().least;
-        self.node().backups.begin_backup(
-            name,
-            self.settings.config().backup.clone(),
-            least.saturating_add(least / 4),
-        )
-    }
-
-    fn backup_list(&self, refresh: bool) -> Reply {
-        let config = &self.settings.config().backup;
-        if refresh {
-            self.node().backups.list_backups(config.clone());
-        }
-        let Listing {
-            running,
-            entries,
-            error,
-        } = self.node().backups.backup_listing();
-        let backups = entries.iter().map(|entry| {
-            let began = entry
-                .manifests
-                .iter()
-                .map(|manifest| manifest.began_ms / 1000)
-                .min();
-            let began = began.and_then(|second| Timestamp::from_second(second.cast_signed()).ok());
-            let bytes = entry
-                .manifests
-                .iter()
-                .map(|manifest| manifest.summary.bytes)
-                .fold(0, u64::saturating_add);
-            Reply::map([
-                ("name", Reply::bulk(entry.name.clone())),
-                (
-                    "began",
-                    began.map_or(Reply::Nil, |time| Reply::bulk(time.to_string())),
-                ),
-                (
-                    "nodes",
-                    entry
-                        .newest()
-                        .map_or(Reply::Nil, |newest| int(newest.owners.len() as u64)),
-                ),
-                ("verified", int(entry.manifests.len() as u64)),
-                ("bytes", int(bytes)),
-                // In its own directory a node does not see the files of the others.
-                (
-                    "complete",
-                    if config.location.is_some() {
-                        Reply::Bool(entry.is_complete())
-                    } else {
-                        Reply::Nil
-                    },
-                ),
-            ])
-        });
-        Reply::map([
-            ("running", Reply::Bool(running)),
-            ("error", error.map_or(Reply::Nil, Reply::bulk)),
-            ("backups", Reply::array(backups)),
-        ])
     }
 
     /// What background work may take, and what for.

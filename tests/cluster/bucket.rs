@@ -46,7 +46,7 @@ fn cluster(count: usize, bucket: &Mock, words: &[&str]) -> Cluster {
     })
 }
 
-fn run(node: &Node, line: &str) -> Output {
+pub fn run(node: &Node, line: &str) -> Output {
     program()
         .args(line.split(' '))
         .args(["--port", &node.port.to_string()])
@@ -78,11 +78,11 @@ pub fn fails(node: &Node, line: &str, because: &str) {
     );
 }
 
-fn backups(node: &Node) -> Vec<serde_json::Value> {
+pub fn backups(node: &Node) -> Vec<serde_json::Value> {
     serde_json::from_slice(&succeeds(node, "backups --json").stdout).unwrap()
 }
 
-fn names(node: &Node) -> Vec<String> {
+pub fn names(node: &Node) -> Vec<String> {
     backups(node)
         .iter()
         .map(|backup| backup["name"].as_str().unwrap().to_owned())
@@ -288,7 +288,11 @@ fn a_damaged_or_incomplete_backup_changes_nothing_unless_a_partial_restore_is_as
     succeeds(node, "restore b");
     bucket.state().objects.remove(&files[1]);
     node.wire().say("FLUSHALL");
-    fails(node, "restore b anew", "incomplete");
+    fails(
+        node,
+        "restore b anew",
+        "incomplete: it lacks the files of node-",
+    );
     assert_eq!(backups(node)[0]["complete"], false);
     succeeds(node, "restore b anew partial");
     assert_eq!(node.wire().say("DBSIZE"), Value::Int(50));

@@ -24,6 +24,7 @@ mod frozen;
 mod fuzz;
 mod grow;
 mod import;
+mod incomplete;
 mod kill;
 mod large;
 mod limits;

@@ -16,14 +16,17 @@ pub enum KnownError {
     ChangeUnderWay,
     /// A node has no backup of the name.
     NoBackup,
+    /// A partial restore finds no intact file.
+    AllDamaged,
 }
 
 impl KnownError {
-    const ALL: [KnownError; 4] = [
+    const ALL: [KnownError; 5] = [
         KnownError::Syntax,
         KnownError::WrongArity,
         KnownError::ChangeUnderWay,
         KnownError::NoBackup,
+        KnownError::AllDamaged,
     ];
 
     fn wording(self) -> Wording {
@@ -34,6 +37,7 @@ impl KnownError {
                 "layout {} is on its way: what was staged stays so, commit it when that is over"
             }
             KnownError::NoBackup => "there is no backup {}",
+            KnownError::AllDamaged => "every file of the backup is damaged",
         })
     }
 
@@ -63,6 +67,7 @@ mod tests {
             "ERR wrong number of arguments for '7' command",
             "ERR layout 7 is on its way: what was staged stays so, commit it when that is over",
             "ERR there is no backup 7",
+            "ERR every file of the backup is damaged",
         ];
         assert_eq!(released.len(), KnownError::ALL.len());
         for (known, text) in KnownError::ALL.into_iter().zip(released) {

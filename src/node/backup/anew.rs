@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::frame::{Frame, Gathered};
-use super::{BackupError, Backups, Site, read_frame};
+use super::{BackupError, BackupInventory, Backups, PEER_TIMEOUT, Site, read_frame};
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
 use crate::env::CallError;
@@ -26,9 +26,7 @@ use crate::storage::backup::{BackupReader, FramePosition};
 
 /// Keys that are written side by side.
 const KEYS_AT_ONCE: usize = 32;
-/// How long another node may take to read a frame.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// How often it is asked again, and after what pause: it may be starting again.
+/// How often another node is asked again, and after what pause: it may be starting again.
 const TRIES: usize = 12;
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -71,9 +69,33 @@ enum Source {
 
 impl Backups {
     /// Writes anew the missing keys of a backup that lies in the nodes' own directories.
-    pub(super) async fn write_keys_of(self: &Arc<Self>, name: &str) -> Result<(), BackupError> {
-        self.write_keys(name, self.files_everywhere(name).await?)
-            .await
+    pub(super) async fn write_keys_of(
+        self: &Arc<Self>,
+        found: BackupInventory,
+        partial: bool,
+    ) -> Result<(), BackupError> {
+        let name = &found.entry.name;
+        let mut intact = Vec::new();
+        for (node, files) in found.held {
+            for (number, file) in (0..).zip(files) {
+                let open = || {
+                    FileOf::new(Source::Node {
+                        node,
+                        number,
+                        place: FramePosition::default(),
+                    })
+                };
+                if partial && let Some(error) = self.find_damage(name, open()).await? {
+                    self.skip(&file, &error);
+                } else {
+                    intact.push(open());
+                }
+            }
+        }
+        if intact.is_empty() {
+            return Err(BackupError::AllDamaged);
+        }
+        self.write_keys(name, intact).await
     }
 
     /// Writes anew the missing keys of a backup in the shared location.
@@ -154,38 +176,29 @@ impl Backups {
         Ok(())
     }
 
-    /// Looks for the files of a backup at all nodes. Those that are away must be too few to have what no other has.
-    async fn files_everywhere(&self, name: &str) -> Result<Vec<FileOf>, BackupError> {
-        let view = self.core.coordinator.view.load_full();
-        let mut files = Vec::new();
-        let mut away = Vec::new();
-        for (node, standing) in &view.nodes {
-            if *node != self.core.me && !standing.live {
-                away.push(standing.member.name.clone());
-                continue;
-            }
-            for number in 0.. {
-                let place = FramePosition::default();
-                if self.frame_at(*node, name, number, place).await?.is_none() {
-                    break;
+    /// Reads a file to its end, and returns why its node cannot.
+    async fn find_damage(
+        &self,
+        name: &str,
+        mut file: FileOf,
+    ) -> Result<Option<BackupError>, BackupError> {
+        loop {
+            match self.read_on(name, &mut file).await {
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(None),
+                Err(
+                    error @ (BackupError::Files(_)
+                    | BackupError::Decode(_)
+                    | BackupError::PeerRefused(..)),
+                ) => {
+                    return Ok(Some(error));
                 }
-                files.push(FileOf::new(Source::Node {
-                    node: *node,
-                    number,
-                    place,
-                }));
+                Err(error) => return Err(error),
             }
         }
-        if files.is_empty() {
-            return Err(BackupError::NotFound(name.to_owned()));
-        }
-        if away.len() >= usize::from(self.core.options.write_quorum) {
-            return Err(BackupError::NodesAway(away));
-        }
-        Ok(files)
     }
 
-    /// The next frame of a file; none behind the last, and of a file that is not there.
+    /// The next frame of a file; none behind the last.
     async fn read_on(&self, name: &str, file: &mut FileOf) -> Result<Option<Frame>, BackupError> {
         match std::mem::replace(&mut file.source, Source::Ended) {
             Source::Ended => Ok(None),
@@ -202,7 +215,12 @@ impl Backups {
                 place,
             } => {
                 let Some((frame, place)) = self.frame_at(node, name, number, place).await? else {
-                    return Ok(None);
+                    // Every file has a first frame.
+                    return if place.at == 0 {
+                        Err(BackupError::FileRemoved)
+                    } else {
+                        Ok(None)
+                    };
                 };
                 file.source = Source::Node {
                     node,
@@ -235,7 +253,7 @@ impl Backups {
         };
         let mut why = CallError::NotSent;
         for _ in 0..TRIES {
-            why = match timeout(TIMEOUT, self.core.env.call(node, &request)).await {
+            why = match timeout(PEER_TIMEOUT, self.core.env.call(node, &request)).await {
                 Ok(Ok(Response::Backup(read))) => return Ok(read),
                 Ok(Ok(Response::Refused(why))) => {
                     return Err(BackupError::PeerRefused(node, why));

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::BackupStage;
+use super::{BackupCoverage, BackupStage};
 use crate::base::codec::DecodeError;
 use crate::base::id::NodeId;
 use crate::commands::core::known_error::KnownError;
@@ -34,16 +34,14 @@ pub enum BackupError {
     Io { path: String, source: io::Error },
     #[error("{path} is damaged: {source}")]
     Damaged { path: String, source: io::Error },
-    #[error("every file of the backup is damaged")]
+    #[error("{}", KnownError::AllDamaged.text(""))]
     AllDamaged,
     #[error("{0}; add 'partial' to restore the other files")]
     NeedsPartial(Box<BackupError>),
-    #[error(
-        "the backup is incomplete: too many nodes have no verified file in it; add 'partial' to restore the rest"
-    )]
-    Incomplete,
-    #[error("PARTIAL needs a backup-location: without one, move the damaged file away")]
-    PartialNeedsLocation,
+    #[error("the backup is incomplete: {}; add 'partial' to restore the rest", .0.gaps())]
+    Incomplete(BackupCoverage),
+    #[error("a file of the backup was removed during the restore")]
+    FileRemoved,
 
     #[error(
         "it was made in this very cluster, where what was deleted since stays deleted: 'DYNAMO.RESTORE {0} ANEW' writes its keys anew"
@@ -76,8 +74,7 @@ pub enum BackupError {
     Unordered,
 
     #[error(
-        "a part of it may lie at {}, which cannot be asked for it: start what is down, bring what is older to this \
-         version, or remove it (DYNAMO.REMOVE)",
+        "a part of it may lie at {}, which cannot be asked for it: start what is down, or add 'partial'",
         .0.join(" and ")
     )]
     NodesAway(Vec<String>),

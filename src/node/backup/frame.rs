@@ -30,6 +30,7 @@ pub(super) enum Frame {
     /// Rows of the region that began last.
     Rows(LeafRows),
     /// The next bytes of the large texts of the next rows. There they stand as loans, in the same order.
+    /// A part that no rows follow is a copy of the manifest: in that form nodes of 0.2.0 skip it.
     Part(Bytes),
 }
 

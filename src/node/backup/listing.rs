@@ -1,13 +1,10 @@
 //! The list of backups. It is read in the background, because a command must not wait for a bucket.
 
-use std::io;
 use std::sync::Arc;
 
-use super::{BackupError, Backups};
+use super::{BackupError, BackupInventory, Backups};
 use crate::commands::dynamo::operate::names_backup;
 use crate::config::BackupConfig;
-use crate::storage::backup::Location;
-use crate::storage::backup::catalog::CatalogEntry;
 
 /// The backups that this node found when it last looked.
 #[derive(Debug, Clone, Default)]
@@ -15,7 +12,7 @@ pub struct Listing {
     /// Whether it is looking now.
     pub running: bool,
     /// The backups, by name.
-    pub entries: Vec<CatalogEntry>,
+    pub entries: Vec<BackupInventory>,
     /// Why they could not be listed.
     pub error: Option<String>,
 }
@@ -33,17 +30,7 @@ impl Backups {
         }
         let this = self.clone();
         self.core.env.spawn(Box::pin(async move {
-            let found = async {
-                let location = this.location(&config, 0).await?;
-                this.off(move || {
-                    entries(&*location).map_err(|source| BackupError::Io {
-                        path: location.to_string(),
-                        source,
-                    })
-                })
-                .await
-            };
-            let listing = match found.await {
+            let listing = match this.inventories(&config).await {
                 Ok(entries) => Listing {
                     entries,
                     ..Listing::default()
@@ -56,16 +43,20 @@ impl Backups {
             *this.listing.lock() = listing;
         }));
     }
-}
 
-fn entries(location: &dyn Location) -> io::Result<Vec<CatalogEntry>> {
-    let mut names = location.backups()?;
-    names.retain(|name| names_backup(name.as_bytes()));
-    names.sort();
-    let mut entries = names
-        .iter()
-        .map(|name| CatalogEntry::read(location, name))
-        .collect::<io::Result<Vec<_>>>()?;
-    entries.retain(|entry| !entry.files.is_empty());
-    Ok(entries)
+    async fn inventories(
+        &self,
+        config: &BackupConfig,
+    ) -> Result<Vec<BackupInventory>, BackupError> {
+        let root = self.site("", config, 0).await?;
+        let mut names = self.at(&root, |location, _| location.backups()).await?;
+        names.retain(|name| names_backup(name.as_bytes()));
+        names.sort();
+        let mut all = Vec::new();
+        for name in names {
+            all.push(self.inventory(&root.named(&name)).await?);
+        }
+        all.retain(|found| !found.entry.files.is_empty());
+        Ok(all)
+    }
 }

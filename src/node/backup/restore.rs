@@ -6,37 +6,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::frame::Frame;
-use super::{BackupError, BackupStage, Backups, Site, files_of};
+use super::{BackupError, BackupInventory, BackupStage, Backups, Site, files_of};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
 use crate::commands::dynamo::operate::{Restore, Return};
 use crate::config::BackupConfig;
 use crate::model::RowKey;
 use crate::storage::backup::BackupReader;
-use crate::storage::backup::catalog::CatalogEntry;
 
 impl Backups {
     /// Begins a restore. From a shared location it reads the files of all nodes. Otherwise it reads this node's own
     /// directory or, to write keys anew, the directories of all nodes.
     ///
     /// # Errors
-    /// A shared location may be slow, so its errors come in [`Backups::backup_status`].
+    /// Peers and a shared location may be slow, so their errors come in [`Backups::backup_status`].
     pub fn begin_restore(
         self: &Arc<Self>,
         restore: Restore,
         config: BackupConfig,
     ) -> Result<(), BackupError> {
         let name = restore.name.clone();
-        let shared = config.location.is_some();
-        if !shared && restore.partial {
-            return Err(BackupError::PartialNeedsLocation);
-        }
-        if !shared && restore.how == Return::Anew {
-            return self.begin(&name, BackupStage::Reading, |this| async move {
-                this.write_keys_of(&restore.name).await
-            });
-        }
-        if !shared {
+        if config.location.is_none() && restore.how == Return::AsItWas {
             let files = files_of(&self.core.options.backups.join(&name)).map_err(|source| {
                 BackupError::NotInDirectory {
                     name: name.clone(),
@@ -63,39 +53,35 @@ impl Backups {
         restore: Restore,
         config: &BackupConfig,
     ) -> Result<(), BackupError> {
-        let site = Site {
-            location: self.location(config, 0).await?,
-            name: restore.name,
-        };
-        let entry = self.at(&site, CatalogEntry::read).await?;
-        let Some(first) = entry.files.first() else {
-            return Err(BackupError::NotInLocation {
-                name: site.name,
-                location: site.location.to_string(),
+        let site = self.site(&restore.name, config, 0).await?;
+        let found = self.inventory(&site).await?;
+        let Some(first) = found.entry.files.first() else {
+            return Err(if site.shared {
+                BackupError::NotInLocation {
+                    name: site.name,
+                    location: site.location.to_string(),
+                }
+            } else {
+                BackupError::NotFound(site.name)
             });
         };
-        let files = if config.location.is_some() {
-            if restore.how == Return::AsItWas
-                && let Ok(reader) = self.open_file(&site, first).await
-            {
-                let this = self.clone();
-                let refusal = self
-                    .at(&site, move |_, name| {
-                        Ok(this
-                            .would_stay_deleted(reader)
-                            .map(|why| why(name.to_owned())))
-                    })
-                    .await?;
-                refusal.map_or(Ok(()), Err)?;
-            }
-            self.intact_files(&site, &entry, restore.partial).await?
-        } else {
-            // Files are copied into a node's directory by hand, with or without their manifests.
-            for file in &entry.files {
-                self.verify_file(&site, file, None).await?;
-            }
-            entry.files
-        };
+        if site.shared
+            && restore.how == Return::AsItWas
+            && let Ok(reader) = self.open_file(&site, first).await
+        {
+            let this = self.clone();
+            let refusal = self.at(&site, move |_, name| {
+                Ok(this
+                    .would_stay_deleted(reader)
+                    .map(|why| why(name.to_owned())))
+            });
+            refusal.await?.map_or(Ok(()), Err)?;
+        }
+        self.check_complete(&found, &restore)?;
+        if !site.shared && restore.how == Return::Anew {
+            return self.write_keys_of(found, restore.partial).await;
+        }
+        let files = self.intact_files(&site, &found, restore.partial).await?;
         if restore.how == Return::Anew {
             return self.write_keys_from(&site, &files).await;
         }
@@ -108,23 +94,56 @@ impl Backups {
         Ok(())
     }
 
-    /// Verifies a backup in a shared location. A `partial` restore takes every intact file, also without a manifest.
+    /// Refuses a backup that may lack acknowledged writes, unless the restore is `partial`.
+    fn check_complete(
+        &self,
+        found: &BackupInventory,
+        restore: &Restore,
+    ) -> Result<(), BackupError> {
+        let coverage = &found.coverage;
+        self.backup.lock().coverage = coverage.clone();
+        if coverage.complete == Some(true) {
+            return Ok(());
+        }
+        if !restore.partial {
+            // Backups of 0.1.0 have no manifests, and must still be restored.
+            if coverage.complete.is_some() || !found.entry.manifests.is_empty() {
+                return Err(BackupError::Incomplete(coverage.clone()));
+            }
+            if restore.how == Return::Anew
+                && found.away.len() >= usize::from(self.core.options.write_quorum)
+            {
+                let away = found.away.iter().map(|node| self.name_of(*node));
+                return Err(BackupError::NodesAway(away.collect()));
+            }
+        }
+        tracing::warn!(
+            "The restore of {} may lack keys: {}",
+            restore.name,
+            coverage.gaps()
+        );
+        Ok(())
+    }
+
+    /// Notes that a partial restore goes without a damaged file.
+    pub(super) fn skip(&self, file: &str, error: &BackupError) {
+        tracing::warn!("{file} is left out of the restore: {error}");
+        self.backup.lock().skipped.push(file.to_owned());
+    }
+
+    /// Verifies the files that this node reads itself. In a shared location, only a `partial` restore takes one without a
+    /// manifest.
     async fn intact_files(
         &self,
         site: &Site,
-        entry: &CatalogEntry,
+        found: &BackupInventory,
         partial: bool,
     ) -> Result<Vec<String>, BackupError> {
-        if !partial && !entry.is_complete() {
-            return Err(BackupError::Incomplete);
-        }
         let mut intact = Vec::new();
-        for file in &entry.files {
-            let manifest = entry
-                .manifests
-                .iter()
-                .find(|manifest| manifest.file == *file);
-            if manifest.is_none() && !partial {
+        for file in found.held.get(&self.core.me).into_iter().flatten() {
+            // In a data directory a file is replaced before its manifest is, so their checksums may differ.
+            let manifest = found.entry.manifest_of(file).filter(|_| site.shared);
+            if site.shared && manifest.is_none() && !partial {
                 continue;
             }
             match self
@@ -132,10 +151,7 @@ impl Backups {
                 .await
             {
                 Ok(()) => intact.push(file.clone()),
-                Err(error @ BackupError::Damaged { .. }) if partial => {
-                    tracing::warn!("Left out of the restore: {error}");
-                    self.backup.lock().skipped.push(file.clone());
-                }
+                Err(error @ BackupError::Damaged { .. }) if partial => self.skip(file, &error),
                 Err(error @ BackupError::Damaged { .. }) => {
                     return Err(BackupError::NeedsPartial(Box::new(error)));
                 }

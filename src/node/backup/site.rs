@@ -17,12 +17,37 @@ use crate::storage::backup::{
 #[derive(Clone)]
 pub(super) struct Site {
     pub(super) location: Arc<dyn Location>,
+    /// Whether all nodes use this location; else it is this node's data directory.
+    pub(super) shared: bool,
     pub(super) name: String,
+}
+
+impl Site {
+    /// Another backup in this location.
+    pub(super) fn named(&self, name: &str) -> Site {
+        Site {
+            name: name.to_owned(),
+            ..self.clone()
+        }
+    }
 }
 
 impl Backups {
     /// Opens the configured location. Writes to it leave `reserve` bytes free on the disk of the data.
-    pub(super) async fn location(
+    pub(super) async fn site(
+        &self,
+        name: &str,
+        config: &BackupConfig,
+        reserve: u64,
+    ) -> Result<Site, BackupError> {
+        Ok(Site {
+            location: self.location(config, reserve).await?,
+            shared: config.location.is_some(),
+            name: name.to_owned(),
+        })
+    }
+
+    async fn location(
         &self,
         config: &BackupConfig,
         reserve: u64,
@@ -48,7 +73,7 @@ impl Backups {
         site: &Site,
         work: impl FnOnce(&dyn Location, &str) -> io::Result<T> + Send + 'static,
     ) -> Result<T, BackupError> {
-        let Site { location, name } = site.clone();
+        let Site { location, name, .. } = site.clone();
         let work = move || {
             work(&*location, &name).map_err(|source| BackupError::Io {
                 path: format!("{location}/{name}"),

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
+use futures_util::future::join;
+
 use super::frame::{Frame, frames_of};
 use super::{BackupError, Backups, Site};
 use crate::base::id::Db;
 use crate::config::BackupConfig;
 use crate::replica::Copied;
 use crate::replication::repair::throttle::Work;
-use crate::storage::backup::catalog::{self, CatalogEntry, DATA, Manifest};
+use crate::storage::backup::catalog::{self, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
 
 impl Backups {
@@ -22,12 +24,11 @@ impl Backups {
     ) -> Result<(), BackupError> {
         let me = self.core.me;
         let began_ms = self.core.env.now_ms();
-        let shared = config.location.is_some();
+        let shared = site.shared;
         let cluster = self.members.membership().cluster;
+        let earlier = self.catalog(site).await?;
         if shared
-            && self
-                .at(site, CatalogEntry::read)
-                .await?
+            && earlier
                 .manifests
                 .iter()
                 .any(|other| other.cluster != cluster)
@@ -41,7 +42,28 @@ impl Backups {
             format!("{me}.unverified")
         };
         let mut manifest = self.manifest(file.clone(), began_ms);
-        manifest.summary = self.write_file(site, file.clone()).await?;
+        if catalog::is_scheduled(cluster, &site.name) {
+            manifest.keep = Some(self.keep_in_force(site, config).await?);
+        } else {
+            manifest.name_reused = earlier.has(me);
+        }
+        // A peer that hangs must not delay the copy.
+        let (writer, peers) = join(
+            self.write_regions(site, file.clone()),
+            self.catalogs_of_peers(&site.name),
+        )
+        .await;
+        let mut writer = writer?;
+        for (peer, answer) in peers {
+            if answer.is_none() && manifest.owners.contains(&peer) {
+                manifest.absent.push(peer);
+            }
+        }
+        let copy = Frame::Part(manifest.encode().into()).encoded();
+        let finish = self.at(site, move |_, _| {
+            writer.put(&copy).and_then(|()| writer.finish())
+        });
+        manifest.summary = finish.await?;
         if let Err(error) = self.verify_file(site, &file, Some(manifest.summary)).await {
             // If this fails too, the file has no manifest and is ignored.
             let _ = self
@@ -50,31 +72,47 @@ impl Backups {
             return Err(error);
         }
         let own = BackupDirectory::new(self.core.options.backups.clone());
-        let keep = if catalog::is_scheduled(cluster, &site.name) {
-            config.keep
-        } else {
-            0
-        };
-        self.at(site, move |location, name| {
+        let publish = self.at(site, move |location, name| {
             if !shared {
                 manifest.file = format!("{me}{DATA}");
                 own.rename(name, &file, &manifest.file)?;
             }
             manifest.write(location, name)?;
-            let is_good = |entry: &CatalogEntry| {
-                if shared {
-                    entry.is_complete()
-                } else {
-                    entry.has(me)
-                }
-            };
-            let expired = catalog::expire(location, cluster, keep, is_good);
-            if let Err(error) = manifest.remove_superseded(location, name).and(expired) {
-                tracing::warn!("Old backups in {location} could not be removed: {error}");
-            }
-            Ok(())
+            Ok(manifest)
+        });
+        if let Err(error) = self.review(site, publish.await?).await {
+            tracing::warn!(
+                "The backups in {} could not be checked, or old ones not removed: {error}",
+                site.location
+            );
+        }
+        Ok(())
+    }
+
+    /// Notes what the backup lacks now that this node's file is in it, and removes what it makes obsolete.
+    async fn review(&self, site: &Site, manifest: Manifest) -> Result<(), BackupError> {
+        let coverage = self.inventory(site).await?.coverage;
+        // Nodes that have answered may still be writing.
+        let incomplete = coverage.complete == Some(false)
+            && manifest.absent.len() as u64 >= manifest.write_quorum;
+        if incomplete {
+            tracing::warn!(
+                "The backup {} is incomplete: {}",
+                site.name,
+                coverage.gaps()
+            );
+        }
+        self.backup_record().lock().incomplete = incomplete;
+        self.backup.lock().coverage = coverage;
+        let expired = match manifest.keep {
+            Some(keep) => self.expire(site, keep).await,
+            None => Ok(()),
+        };
+        self.at(site, move |location, name| {
+            manifest.remove_superseded(location, name)
         })
         .await
+        .and(expired)
     }
 
     /// The manifest of a file that is about to be written.
@@ -102,7 +140,11 @@ impl Backups {
             cluster: members.cluster,
             node: self.core.me,
             write_quorum: least.map_or(1, u64::from).min(owners.len() as u64).max(1),
+            names: owners.iter().map(|id| (*id, self.name_of(*id))).collect(),
             owners: owners.into_iter().collect(),
+            absent: Vec::new(),
+            name_reused: false,
+            keep: None,
             began_ms,
             file,
             summary: FileSummary::default(),
@@ -110,7 +152,7 @@ impl Backups {
     }
 
     /// Every step that can fail owns the writer, because dropping it blocks while the upload is discarded.
-    async fn write_file(&self, site: &Site, file: String) -> Result<FileSummary, BackupError> {
+    async fn write_regions(&self, site: &Site, file: String) -> Result<BackupWriter, BackupError> {
         let replica = self.core.replica();
         let origin = Frame::Origin {
             cluster: self.members.membership().cluster,
@@ -166,6 +208,6 @@ impl Backups {
             }
             self.backup.lock().regions += 1;
         }
-        self.at(site, move |_, _| writer.finish()).await
+        Ok(writer)
     }
 }

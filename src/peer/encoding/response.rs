@@ -1,6 +1,7 @@
 //! Responses as bytes.
 
 use super::*;
+use crate::storage::backup::catalog::CatalogEntry;
 
 impl Response {
     /// Appends number and content.
@@ -85,6 +86,10 @@ impl Response {
             Response::Held(held) => {
                 out.put_u8(24);
                 put_held(out, held);
+            }
+            Response::BackupCatalog(entry) => {
+                out.put_u8(35);
+                entry.put(out);
             }
             Response::Backup(read) => {
                 out.put_u8(25);
@@ -207,6 +212,7 @@ impl Response {
             8 => Response::Snapshot(read_snapshot(reader)?),
             9 => Response::Leaves(read_all(reader, Reader::u128)?),
             24 => Response::Held(read_held(reader)?),
+            35 => Response::BackupCatalog(Box::new(CatalogEntry::decode(reader)?)),
             25 => Response::Backup(read_option(reader, |reader| {
                 Ok((reader.bytes()?, read_place(reader)?))
             })?),

@@ -179,7 +179,11 @@ impl Server {
             due.map_or(0, |at| now.saturating_sub(at)),
         );
         page.whole(&m::BACKUP_TIME, &[], good.unwrap_or(0));
-        page.whole(&m::BACKUP_FAILED, &[], last.failed.into());
+        page.whole(
+            &m::BACKUP_FAILED,
+            &[],
+            (last.failed || last.incomplete).into(),
+        );
     }
 
     fn cluster(&self, page: &mut MetricsPage) {

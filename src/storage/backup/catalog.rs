@@ -1,14 +1,17 @@
-//! Which backups a location holds, whether they are complete, and which ones have expired.
+//! Which backups a location holds, and their manifests.
 //!
 //! A node writes its manifest last, after it has verified its data file. Nodes need no other coordination: the manifests
 //! say which nodes should have taken part and which have.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};
 
+use bytes::BufMut;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{FileSummary, Location};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, NodeId};
 
 /// The end of a data file's name.
@@ -26,6 +29,14 @@ pub struct Manifest {
     pub node: NodeId,
     /// All nodes that owned data at the time.
     pub owners: Vec<NodeId>,
+    /// Their names. Manifests of 0.2.0 lack this field and the next three.
+    pub names: BTreeMap<NodeId, String>,
+    /// The owners that did not answer when the node began.
+    pub absent: Vec<NodeId>,
+    /// Whether the backup's name was used before, so that files of absent owners are outdated.
+    pub name_reused: bool,
+    /// The `backup-keep` in force, for a scheduled backup.
+    pub keep: Option<usize>,
     /// On how many nodes an acknowledged write was, at least.
     pub write_quorum: u64,
     /// When the node began, in milliseconds since the Unix epoch.
@@ -57,11 +68,18 @@ impl Manifest {
             .try_for_each(|file| location.remove(backup, file))
     }
 
-    fn encode(&self) -> String {
+    /// As JSON.
+    pub fn encode(&self) -> String {
+        let names = self.names.iter().map(|(id, name)| (id.to_string(), name));
+        let names: BTreeMap<_, _> = names.collect();
         let fields = json!({
             "cluster": self.cluster.to_string(),
             "node": self.node.to_string(),
             "owners": self.owners.iter().map(NodeId::to_string).collect::<Vec<_>>(),
+            "names": names,
+            "absent": self.absent.iter().map(NodeId::to_string).collect::<Vec<_>>(),
+            "name-reused": self.name_reused,
+            "keep": self.keep,
             "write-quorum": self.write_quorum,
             "began-ms": self.began_ms,
             "file": self.file,
@@ -71,17 +89,28 @@ impl Manifest {
         format!("{fields:#}\n")
     }
 
-    fn decode(bytes: &[u8]) -> Option<Manifest> {
+    /// Reads what [`Manifest::encode`] wrote.
+    pub fn decode(bytes: &[u8]) -> Option<Manifest> {
         let fields: Value = serde_json::from_slice(bytes).ok()?;
         let hex = |value: &Value| u64::from_str_radix(value.as_str()?, 16).ok();
+        let nodes = |list: &Value| -> Option<Vec<NodeId>> {
+            list.as_array()?
+                .iter()
+                .map(|id| hex(id).map(NodeId))
+                .collect()
+        };
+        let owners = nodes(&fields["owners"])?;
+        let named = |id: &NodeId| Some((*id, fields["names"][id.to_string()].as_str()?.to_owned()));
         Some(Manifest {
             cluster: ClusterId(hex(&fields["cluster"])?),
             node: NodeId(hex(&fields["node"])?),
-            owners: fields["owners"]
-                .as_array()?
-                .iter()
-                .map(|id| hex(id).map(NodeId))
-                .collect::<Option<_>>()?,
+            names: owners.iter().filter_map(named).collect(),
+            owners,
+            absent: nodes(&fields["absent"]).unwrap_or_default(),
+            name_reused: fields["name-reused"] == true,
+            keep: fields["keep"]
+                .as_u64()
+                .and_then(|keep| keep.try_into().ok()),
             write_quorum: fields["write-quorum"].as_u64()?,
             began_ms: fields["began-ms"].as_u64()?,
             file: fields["file"].as_str()?.to_owned(),
@@ -94,7 +123,7 @@ impl Manifest {
 }
 
 /// What a location holds of one backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CatalogEntry {
     /// The backup's name.
     pub name: String,
@@ -143,15 +172,37 @@ impl CatalogEntry {
         self.manifests.iter().any(|manifest| manifest.node == node)
     }
 
-    /// Whether fewer nodes are missing than a write quorum, so that every acknowledged write is in some file.
-    pub fn is_complete(&self) -> bool {
-        self.newest().is_some_and(|newest| {
-            let missing = newest
-                .owners
-                .iter()
-                .filter(|owner| !self.has(**owner))
-                .count();
-            (missing as u64) < newest.write_quorum
+    /// The manifest of a data file.
+    pub fn manifest_of(&self, file: &str) -> Option<&Manifest> {
+        self.manifests.iter().find(|manifest| manifest.file == file)
+    }
+
+    /// Appends it to a message for a peer.
+    pub fn put(&self, out: &mut impl BufMut) {
+        put_bytes(out, self.name.as_bytes());
+        put_varint(out, self.files.len() as u64);
+        for file in &self.files {
+            put_bytes(out, file.as_bytes());
+        }
+        put_varint(out, self.manifests.len() as u64);
+        for manifest in &self.manifests {
+            put_bytes(out, manifest.encode().as_bytes());
+        }
+    }
+
+    /// Reads what [`CatalogEntry::put`] wrote.
+    pub fn decode(reader: &mut Reader) -> Decoded<CatalogEntry> {
+        let name = reader.text()?;
+        let files = (0..reader.count()?)
+            .map(|_| reader.text())
+            .collect::<Decoded<_>>()?;
+        let manifests = (0..reader.count()?)
+            .map(|_| Manifest::decode(&reader.bytes()?).ok_or(DecodeError::Invalid("manifest")))
+            .collect::<Decoded<_>>()?;
+        Ok(CatalogEntry {
+            name,
+            files,
+            manifests,
         })
     }
 }
@@ -168,37 +219,13 @@ pub fn is_scheduled(cluster: ClusterId, name: &str) -> bool {
     name.starts_with(SCHEDULED) && name.ends_with(&format!("Z-{cluster}"))
 }
 
-/// Removes the cluster's scheduled backups that are older than the newest `keep` good ones; none if `keep` is 0.
-pub fn expire(
-    location: &dyn Location,
-    cluster: ClusterId,
-    keep: usize,
-    is_good: impl Fn(&CatalogEntry) -> bool,
-) -> io::Result<()> {
-    if keep == 0 {
-        return Ok(());
-    }
+/// The names of the cluster's scheduled backups, newest first.
+pub fn scheduled(location: &dyn Location, cluster: ClusterId) -> io::Result<Vec<String>> {
     let mut names = location.backups()?;
-    let mut kept = 0;
     names.retain(|name| is_scheduled(cluster, name));
     names.sort();
-    for name in names.iter().rev() {
-        if kept < keep {
-            kept += usize::from(is_good(&CatalogEntry::read(location, name)?));
-        } else {
-            location
-                .files(name)?
-                .iter()
-                .try_for_each(|file| location.remove(name, file))?;
-        }
-    }
-    // The newest one may still be waiting for other nodes.
-    if kept == 0 && names.len() > 1 {
-        tracing::warn!(
-            "No scheduled backup in {location} is complete: all nodes must share it and have the schedule"
-        );
-    }
-    Ok(())
+    names.reverse();
+    Ok(names)
 }
 
 #[cfg(test)]
@@ -213,6 +240,10 @@ mod tests {
             cluster: CLUSTER,
             node: NodeId(node),
             owners: (0..3).map(NodeId).collect(),
+            names: [(NodeId(1), "b".to_owned())].into(),
+            absent: vec![NodeId(2)],
+            name_reused: true,
+            keep: Some(7),
             write_quorum: 2,
             began_ms: 1,
             file: format!("{node}{DATA}"),
@@ -235,33 +266,24 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_backups_push_older_ones_out_and_only_scheduled_ones_of_this_cluster() {
+    fn manual_backups_and_those_of_other_clusters_are_not_scheduled_ones() {
         let dir = tempfile::tempdir().unwrap();
         let location = BackupDirectory::new(dir.path().to_owned());
         let of_day = |day: u64| scheduled_name(CLUSTER, day * 86_400);
         assert_eq!(of_day(1), "auto-19700102T000000Z-0000000000000007");
-        for (day, nodes) in (0..).zip([3, 1, 3, 2, 1, 2]) {
-            store(&location, &of_day(day), nodes);
-        }
-        location.remove(&of_day(5), &manifest(0).file).unwrap();
         let foreign = scheduled_name(ClusterId(8), 0);
-        store(&location, &foreign, 3);
-        store(&location, "a-manual-one", 3);
-        expire(&location, CLUSTER, 0, CatalogEntry::is_complete).unwrap();
-        assert_eq!(location.backups().unwrap().len(), 8);
-        expire(&location, CLUSTER, 2, CatalogEntry::is_complete).unwrap();
-        let mut left = location.backups().unwrap();
-        left.sort();
+        for name in [
+            of_day(1),
+            of_day(2),
+            of_day(0),
+            foreign,
+            "a-manual-one".to_owned(),
+        ] {
+            store(&location, &name, 3);
+        }
         assert_eq!(
-            left,
-            [
-                "a-manual-one".to_owned(),
-                foreign,
-                of_day(2),
-                of_day(3),
-                of_day(4),
-                of_day(5)
-            ]
+            scheduled(&location, CLUSTER).unwrap(),
+            [2, 1, 0].map(of_day)
         );
     }
 

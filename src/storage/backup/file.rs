@@ -146,6 +146,20 @@ impl BackupReader {
         })
     }
 
+    /// The last frame of a backup on the disk. It skips the contents of the others.
+    pub fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
+        let mut file = File::open(path)?;
+        let mut next = read_magic(&mut file)?;
+        let mut last = next;
+        while let len @ 1.. = u32::from_be_bytes(read_array(&mut file)?) {
+            last = next;
+            next.at += HEADER_BYTES + u64::from(len);
+            next.frames += 1;
+            file.seek(SeekFrom::Start(next.at))?;
+        }
+        Self::resume(path, last)?.read()
+    }
+
     /// The summary of the frames that this reader has read.
     pub fn summary(&self) -> FileSummary {
         self.summary

@@ -1,0 +1,95 @@
+//! Which scheduled backups are removed. Only complete backups push out a complete one.
+
+use super::{BackupError, Backups, Site};
+use crate::config::BackupConfig;
+use crate::storage::backup::catalog;
+
+impl Backups {
+    /// How many backups to keep; 0 for all. A node without `backup-keep` keeps at least as many as the previous backup
+    /// did, or one start without the setting would remove backups of all nodes.
+    pub(super) async fn keep_in_force(
+        &self,
+        site: &Site,
+        config: &BackupConfig,
+    ) -> Result<usize, BackupError> {
+        if config.keep_is_set {
+            return Ok(config.keep);
+        }
+        for name in self.scheduled(site).await? {
+            // The manifests that are there so far may all be of nodes without the setting.
+            if name == site.name {
+                continue;
+            }
+            let manifests = self.catalog(&site.named(&name)).await?.manifests;
+            if manifests.is_empty() {
+                continue;
+            }
+            let earlier = manifests.iter().filter_map(|manifest| manifest.keep);
+            let most = earlier
+                .chain([config.keep])
+                .max_by_key(|keep| (*keep == 0, *keep));
+            let keep = most.unwrap_or(config.keep);
+            if keep != config.keep {
+                tracing::warn!(
+                    "backup-keep is not set, and stays {keep} as in the backup {name}: set it to change it"
+                );
+            }
+            return Ok(keep);
+        }
+        Ok(config.keep)
+    }
+
+    /// Removes the scheduled backups that are older than the newest `keep` complete ones; none if `keep` is 0.
+    pub(super) async fn expire(&self, site: &Site, keep: usize) -> Result<(), BackupError> {
+        let mut names = self.scheduled(site).await?;
+        if keep == 0 {
+            names.truncate(2);
+        }
+        let keep = if keep == 0 { usize::MAX } else { keep };
+        let (mut complete, mut incomplete) = (0, 0);
+        for (age, name) in names.into_iter().enumerate() {
+            let site = site.named(&name);
+            if complete >= keep {
+                self.remove(&site).await?;
+                continue;
+            }
+            let coverage = self.inventory(&site).await?.coverage;
+            complete += usize::from(coverage.complete == Some(true));
+            // Other nodes may still be writing the newest one.
+            if age == 0 || coverage.complete != Some(false) {
+                continue;
+            }
+            if age == 1 {
+                tracing::warn!(
+                    "The scheduled backup {name} stayed incomplete: {}. All nodes need the same backup-schedule and \
+                     backup-location",
+                    coverage.gaps()
+                );
+            }
+            incomplete += 1;
+            // Or they would fill the disk of the data.
+            if !site.shared && incomplete > keep {
+                self.remove(&site).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn scheduled(&self, site: &Site) -> Result<Vec<String>, BackupError> {
+        let cluster = self.members.membership().cluster;
+        self.at(site, move |location, _| {
+            catalog::scheduled(location, cluster)
+        })
+        .await
+    }
+
+    async fn remove(&self, site: &Site) -> Result<(), BackupError> {
+        self.at(site, |location, name| {
+            let files = location.files(name)?;
+            files
+                .iter()
+                .try_for_each(|file| location.remove(name, file))
+        })
+        .await
+    }
+}
