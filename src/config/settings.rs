@@ -12,10 +12,11 @@ use super::source::refusal;
 use super::table::{self, Directive, Meaning, Mutability};
 use super::texts::Values;
 use super::typed::Config;
+use super::users::FileUsers;
 use super::value::SettingKind;
 use super::{rewrite, statement, users};
 use crate::base::glob;
-use crate::commands::acl::Declared;
+use crate::commands::acl::{Declared, User};
 
 /// Called with the new snapshot after each change.
 type Watcher = Box<dyn Fn(&Config) + Send + Sync>;
@@ -27,7 +28,7 @@ pub struct Settings {
     file: Option<PathBuf>,
     notes: Vec<String>,
     renamed: Vec<(String, String)>,
-    users: Declared,
+    users: FileUsers,
     /// Ignored directives that the log has named.
     named: Mutex<HashSet<&'static str>>,
     watchers: Mutex<Vec<Watcher>>,
@@ -49,7 +50,7 @@ impl Settings {
         file: Option<PathBuf>,
         notes: Vec<String>,
         renamed: Vec<(String, String)>,
-        users: Declared,
+        users: FileUsers,
         ignored: Vec<&'static str>,
     ) -> Settings {
         Settings {
@@ -87,7 +88,12 @@ impl Settings {
 
     /// The users that its files declared when the node started.
     pub fn users(&self) -> &Declared {
-        &self.users
+        &self.users.declared
+    }
+
+    /// What a user's line would mean under `acl-pubsub-default allchannels`, if the node started without that setting.
+    pub fn user_with_all_channels(&self, name: &[u8]) -> Option<&User> {
+        self.users.with_all_channels.as_ref()?.get(name)
     }
 
     /// Has `watcher` called with the new snapshot after each change from now on. It must not change settings itself.

@@ -10,6 +10,7 @@ use super::statement::{self, Statement};
 use super::table::{self, Directive, Meaning};
 use super::texts::Values;
 use super::typed::Config;
+use super::users::FileUsers;
 use super::{users, words};
 
 /// The end of the variable that names a file which everything else overrides.
@@ -301,15 +302,15 @@ impl Loader {
                 ),
             );
         }
-        let mut users = users::from_statements(&self.users, &config)?;
-        if let Some(path) = &config.acl_file {
-            let wrong = |why| ConfigError {
-                origin: Origin::Whole,
-                statement: "aclfile".to_owned(),
-                why,
-            };
-            users = users::read_file(path, config.acl_all_channels).map_err(wrong)?;
-        }
+        let read = |all_channels| users::read(&self.users, &config, all_channels);
+        let users = FileUsers {
+            declared: read(config.acl_all_channels)?,
+            with_all_channels: if self.values.is_set("acl-pubsub-default") {
+                None
+            } else {
+                read(true).ok()
+            },
+        };
         Ok(Settings::new(
             self.values,
             config,

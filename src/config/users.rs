@@ -4,15 +4,40 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, Origin};
 use super::statement::{self, Statement};
 use super::{Config, rewrite, words};
 use crate::commands::acl::{Declared, User, is_word};
 
-/// The users of `user` lines.
-pub(super) fn from_statements(
+/// The users that a node's files declare at its start.
+pub(super) struct FileUsers {
+    pub(super) declared: Declared,
+    /// What the same lines mean under `acl-pubsub-default allchannels`, if that setting is absent.
+    pub(super) with_all_channels: Option<Declared>,
+}
+
+/// The users of the `aclfile`, or else of `user` lines.
+pub(super) fn read(
     statements: &[Statement],
     config: &Config,
+    all_channels: bool,
+) -> Result<Declared, ConfigError> {
+    let users = from_statements(statements, config, all_channels)?;
+    let Some(path) = &config.acl_file else {
+        return Ok(users);
+    };
+    read_file(path, all_channels).map_err(|why| ConfigError {
+        origin: Origin::Whole,
+        statement: "aclfile".to_owned(),
+        why,
+    })
+}
+
+/// The users of `user` lines.
+fn from_statements(
+    statements: &[Statement],
+    config: &Config,
+    all_channels: bool,
 ) -> Result<Declared, ConfigError> {
     let mut users = Declared::new();
     for statement in statements {
@@ -26,7 +51,7 @@ pub(super) fn from_statements(
             words = words::split(all).map_err(|why| statement.wrong(why))?;
         }
         let words: Vec<Bytes> = words.into_iter().map(Bytes::from).collect();
-        declare(&mut users, &words, config.acl_all_channels)
+        declare(&mut users, &words, all_channels)
             .map_err(|why| statement.wrong(format!("Error in user declaration: {why}")))?;
     }
     Ok(users)

@@ -214,10 +214,15 @@ impl Server {
             .map(read_digests)
             .transpose()
             .map_err(damaged)?;
+        let mut noted = before.clone().unwrap_or_default();
         for (name, user) in declared {
+            // A line that means less only because `acl-pubsub-default` is absent was not edited.
+            let as_before = self.settings.user_with_all_channels(name);
+            let as_before = as_before.filter(|user| noted.get(name) == Some(&digest(user)));
+            noted.insert(name.clone(), digest(as_before.unwrap_or(user)));
             let edited = before
                 .as_ref()
-                .is_some_and(|before| before.get(name) != Some(&digest(user)));
+                .is_some_and(|before| before.get(name) != noted.get(name));
             if edited || !self.users.has_record(name) {
                 self.users.put(name, user);
             } else if self
@@ -232,7 +237,6 @@ impl Server {
             }
         }
         // A forgotten flag or an empty mount looks like a removed line, and removing `default` would open all nodes.
-        let mut noted = before.unwrap_or_default();
         let absent = noted.keys().filter(|name| !declared.contains_key(*name));
         for name in absent.filter(|name| self.users.get(name).is_some()) {
             let name = name.escape_ascii();
@@ -249,8 +253,12 @@ impl Server {
         if edited && password.is_some() && !declared.contains_key(DEFAULT_USER.as_bytes()) {
             self.users.set_requirepass(password);
         }
+        if edited && password.is_none() && self.users.is_open() {
+            tracing::warn!(
+                "This node had a requirepass at an earlier start and has none now: its clients need no password"
+            );
+        }
         // What is absent stays noted, so that its return does not count as an edit and undo later changes.
-        noted.extend(digests(declared));
         self.note(DECLARED, write_digests(&noted));
         if password.is_some() || password_before.is_none() {
             self.note_declared_password();

@@ -264,6 +264,54 @@ fn a_start_without_the_file_removes_and_opens_nothing_and_its_return_undoes_noth
 }
 
 #[test]
+fn a_start_without_the_default_for_channels_edits_no_line() {
+    let dir = tempfile::tempdir().unwrap();
+    let lines = ["--user", "app on >old +@all", "--user", "gone on >old"];
+    let mut node = Node::new(dir.path(), "node", &lines);
+    let without = node.words.clone();
+    let with = |value: &str| {
+        [
+            without.clone(),
+            vec!["--acl-pubsub-default".to_owned(), value.to_owned()],
+        ]
+        .concat()
+    };
+    node.words = with("allchannels");
+    ok(
+        &mut node.serve().wire(),
+        &["ACL SETUSER app resetpass >new"],
+    );
+    assert_eq!(node.wire().say("ACL DELUSER gone"), Value::Int(1));
+    for words in [without.clone(), with("allchannels")] {
+        node.terminate();
+        node.words = words;
+        assert!(login(node.serve(), "gone old").is_none());
+        assert_eq!(
+            login(&node, "app new").unwrap().say("PUBLISH news 1"),
+            Value::Int(0)
+        );
+    }
+    node.terminate();
+    node.words = with("resetchannels");
+    assert!(
+        login(node.serve(), "app old")
+            .unwrap()
+            .say("PUBLISH news 1")
+            .is_error()
+    );
+}
+
+#[test]
+fn a_node_that_starts_without_its_password_says_so() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "node", &["--requirepass", "old"]);
+    node.serve().terminate();
+    assert!(!node.log().contains("its clients need no password"));
+    node.words.clear();
+    assert!(node.serve().log().contains("its clients need no password"));
+}
+
+#[test]
 fn a_password_that_returns_after_a_start_without_it_undoes_no_change() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node", &["--requirepass", "old"]);
