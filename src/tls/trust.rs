@@ -105,7 +105,7 @@ impl Trust {
     }
 
     /// Whether `now` lies within the dates of a certificate and of the trusted authorities above it. An authority that was
-    /// renewed under its name may be trusted twice; one of the two is enough.
+    /// renewed under its name may be trusted twice; the new one vouches only for what its own key has signed.
     fn is_in_force(&self, certificate: &Certificate, now: UnixTime, depth: usize) -> bool {
         let body = &certificate.tbs_certificate;
         if !(beginning(certificate)..=expiry(certificate)).contains(&now.as_secs()) {
@@ -114,23 +114,33 @@ impl Trust {
         if body.subject == body.issuer || depth == 0 {
             return true;
         }
-        let mut issuers = self.issuers(certificate).peekable();
-        issuers.peek().is_none() || issuers.any(|issuer| self.is_in_force(issuer, now, depth - 1))
+        let (valid, expired): (Vec<_>, Vec<_>) = self
+            .issuers(certificate)
+            .partition(|issuer| self.is_in_force(issuer, now, depth - 1));
+        expired.is_empty()
+            || valid
+                .iter()
+                .any(|issuer| self.has_signed(issuer, certificate))
+    }
+
+    fn has_signed(&self, issuer: &Certificate, certificate: &Certificate) -> bool {
+        let signed = certificate.tbs_certificate.to_der();
+        let (Ok(signed), Some(signature)) = (signed, certificate.signature.as_bytes()) else {
+            return false;
+        };
+        public_key(issuer)
+            .is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
     }
 
     /// Version 1 has no extensions, so the signature and the dates are all that there is to check. An authority with
     /// name constraints vouches for none of them.
     fn has_signed_version_1(&self, leaf: &Certificate, now: UnixTime) -> bool {
         let body = &leaf.tbs_certificate;
-        let (Ok(signed), Some(signature)) = (body.to_der(), leaf.signature.as_bytes()) else {
-            return false;
-        };
         let has_signed = |issuer: &Certificate| {
             let constraints = issuer.tbs_certificate.get::<pkix::NameConstraints>();
             matches!(constraints, Ok(None))
                 && self.is_in_force(issuer, now, MAX_DEPTH)
-                && public_key(issuer)
-                    .is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
+                && self.has_signed(issuer, leaf)
         };
         body.version == Version::V1
             && body.extensions.is_none()

@@ -366,6 +366,43 @@ fn the_certificate_of_a_bucket_is_verified() {
     succeeds(&trusting(&own).nodes[0], "backup b");
 }
 
+#[test]
+fn an_expired_authority_does_not_vouch_for_a_bucket() {
+    let [authority_key, key] = [(); 2].map(|()| rcgen::KeyPair::generate().unwrap());
+    let mut authority = rcgen::CertificateParams::default();
+    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let issuer = rcgen::Issuer::new(authority.clone(), &authority_key);
+    let server = rcgen::CertificateParams::new(["127.0.0.1", "localhost"].map(str::to_owned));
+    let chain = vec![
+        server
+            .unwrap()
+            .signed_by(&key, &issuer)
+            .unwrap()
+            .der()
+            .clone(),
+    ];
+    #[allow(deprecated, reason = "ring is the only provider that is built")]
+    let tls = ServerConfig::builder()
+        .with_no_client_auth()
+        .with_single_cert(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()))
+        .unwrap();
+    let bucket = Mock::start(Some(Arc::new(tls)));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut trust_until = |year| {
+        authority.not_after = rcgen::date_time_ymd(year, 1, 1);
+        std::fs::write(&file, authority.self_signed(&authority_key).unwrap().pem()).unwrap();
+    };
+    trust_until(4000);
+    let cluster = cluster(
+        1,
+        &bucket,
+        &["--backup-s3-ca-cert-file", file.path().to_str().unwrap()],
+    );
+    succeeds(&cluster.nodes[0], "backup b");
+    trust_until(2000);
+    fails(&cluster.nodes[0], "backup b", "TLS with the bucket failed");
+}
+
 fn set_schedule(cluster: &Cluster, schedule: &str) {
     for node in &cluster.nodes {
         assert_eq!(

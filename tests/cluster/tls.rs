@@ -340,6 +340,10 @@ fn an_authority_that_has_expired_vouches_for_nobody() {
             "{sign} -in middle.csr -CA new-root.crt -CAkey root.key -set_serial 1 -out {age}-middle.crt"
         ));
     }
+    made.openssl("req -new -key app.key -subj /CN=root -out rekeyed.csr");
+    made.openssl(
+        "x509 -req -extfile ca.ext -in rekeyed.csr -signkey app.key -out rekeyed-root.crt",
+    );
     for (issuer, key) in [("root", "root"), ("middle", "node")] {
         let sign =
             format!("x509 -req -in app.csr -CA new-{issuer}.crt -CAkey {key}.key -set_serial 2");
@@ -355,6 +359,8 @@ fn an_authority_that_has_expired_vouches_for_nobody() {
         ("new-root new-middle", "middle", true),
         ("new-root old-middle", "middle", false),
         ("old-root new-middle", "middle", false),
+        ("old-root new-root new-middle", "middle", true),
+        ("old-root rekeyed-root new-middle", "middle", false),
     ] {
         let read = |name| fs::read_to_string(made.path(&format!("{name}.crt"))).unwrap();
         fs::write(&path, trusted.split(' ').map(read).collect::<String>()).unwrap();

@@ -19,10 +19,10 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Prepares a client. No request is sent yet.
-    pub fn new(config: BucketConfig) -> io::Result<Bucket> {
+    /// Prepares a client that trusts the authorities which have not expired by `now_ms`. No request is sent yet.
+    pub fn new(config: BucketConfig, now_ms: u64) -> io::Result<Bucket> {
         Ok(Bucket {
-            client: Arc::new(Client::new(&config)?),
+            client: Arc::new(Client::new(&config, now_ms)?),
             config,
         })
     }

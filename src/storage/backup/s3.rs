@@ -13,6 +13,7 @@ use rusty_s3::{Credentials, Method, S3Action, UrlStyle};
 use ureq::Agent;
 use ureq::http::{Request, Response};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use x509_cert::der::Decode;
 
 use crate::config::BucketConfig;
 
@@ -120,7 +121,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(config: &BucketConfig) -> Result<Client> {
+    pub(super) fn new(config: &BucketConfig, now_ms: u64) -> Result<Client> {
         let (Some(key), Some(secret)) = (&config.access_key, &config.secret_key) else {
             return Err(S3Error::NoCredentials);
         };
@@ -141,7 +142,7 @@ impl Client {
                 .map_err(|_| S3Error::Url)?;
         let encrypted = bucket.base_url().scheme() == "https";
         let roots = if encrypted {
-            authorities(config.authority_file.as_deref())?
+            authorities(config.authority_file.as_deref(), now_ms)?
         } else {
             Vec::new()
         };
@@ -362,7 +363,7 @@ fn error_code(body: &[u8]) -> Option<&str> {
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_graphic())).then_some(code)
 }
 
-fn authorities(file: Option<&Path>) -> Result<Vec<Certificate<'static>>> {
+fn authorities(file: Option<&Path>, now_ms: u64) -> Result<Vec<Certificate<'static>>> {
     let found = match file {
         Some(file) => rustls_native_certs::load_certs_from_paths(Some(file), None),
         None => rustls_native_certs::load_native_certs(),
@@ -373,6 +374,14 @@ fn authorities(file: Option<&Path>) -> Result<Vec<Certificate<'static>>> {
     Ok(found
         .certs
         .iter()
+        .filter(|der| !has_expired(der, now_ms))
         .map(|der| Certificate::from_der(der).to_owned())
         .collect())
+}
+
+/// rustls ignores the dates of a trusted authority.
+fn has_expired(der: &[u8], now_ms: u64) -> bool {
+    let now = Duration::from_millis(now_ms);
+    x509_cert::Certificate::from_der(der)
+        .is_ok_and(|it| it.tbs_certificate.validity.not_after.to_unix_duration() < now)
 }
