@@ -7,6 +7,7 @@
 pub mod background;
 mod backup;
 mod client;
+mod departure;
 mod error_code;
 pub mod export;
 mod help;

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::backup;
 use super::client::{NodeClient, field, int, items, text};
+use super::departure::{self, DownTimer};
 use super::raw_words;
 use super::survey::{Entrance, connect};
 use crate::commands::core::known_error::KnownError;
@@ -42,7 +43,11 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "NODE",
         "Have a node give away what it owns, and stay",
     ),
-    ("remove", "NODE", "Remove a node that is down for good"),
+    (
+        "remove",
+        "NODE [NODE ...] [--partial]",
+        "Remove nodes that are down for good",
+    ),
     (
         "replace",
         "GONE NODE",
@@ -126,6 +131,8 @@ pub struct Order {
     words: Vec<String>,
     /// Nobody is asked.
     yes: bool,
+    /// A removal that has to wait for a member that is down is no error.
+    partial: bool,
     /// For programs.
     json: bool,
 }
@@ -141,10 +148,15 @@ impl Order {
         let mut order = Order {
             words: vec![name.to_owned()],
             yes: said("--yes"),
+            partial: said("--partial"),
             json: said("--json"),
         };
         order.words.extend(words.drain(..own));
-        words.retain(|word| word != "--yes" && word != "--json");
+        // One flag accepts an incomplete result in every subcommand.
+        if order.partial && matches!(name, "backup" | "restore") && own > 0 {
+            order.words.push("partial".to_owned());
+        }
+        words.retain(|word| !matches!(word.as_str(), "--yes" | "--json" | "--partial"));
         order
     }
 
@@ -194,7 +206,7 @@ impl Order {
             ["transfers"] if !self.json => {
                 let until = Instant::now() + JOIN_TIMEOUT;
                 loop {
-                    self.follow(client).await?;
+                    self.follow(client, false).await?;
                     let layout = client.ask(&["DYNAMO.LAYOUT"])?;
                     if without_part(&layout).is_empty() || Instant::now() > until {
                         self.tell_in_force(&layout);
@@ -234,6 +246,12 @@ impl Order {
             }
             ["backups", ..] => Err(io::Error::other("redynamo backups")),
             ["restore", ..] => Err(io::Error::other("redynamo restore NAME [anew] [partial]")),
+            ["layout", "stage", "remove" | "replace", ..] => {
+                // Only the new layout is staged: the member is removed at once.
+                warn_of_losses(&client.ask(&[&["DYNAMO.LAYOUT", "PLAN"], &words[2..]].concat())?);
+                self.show(&ask(client, &words)?);
+                Ok(true)
+            }
             ["layout" | "transfers" | "where" | "sync" | "backup", ..] => {
                 let reply = ask(client, &words)?;
                 self.show(&reply);
@@ -268,11 +286,22 @@ impl Order {
     ) -> io::Result<bool> {
         let plan = client.ask(plan)?;
         self.show(&plan);
+        warn_of_losses(&plan);
         if !self.yes && !agrees()? {
             return Ok(false);
         }
-        self.begin(client, begin).await?;
-        self.follow(client).await?;
+        let removed = departure::nodes_to("REMOVE", field(&plan, "changes"));
+        if let Followed::WaitsFor(down) = self.carry_out(client, begin, !removed.is_empty()).await?
+        {
+            let why = format!(
+                "Removed {}, but the other nodes cannot take over without {}: start what is down, or run 'redynamo remove {}'",
+                removed.join(", "),
+                down.join(", "),
+                down.join(" ")
+            );
+            eprintln!("{why}");
+            return Ok(self.partial);
+        }
         let layout = client.ask(&["DYNAMO.LAYOUT"])?;
         if let Some(left) = left_staged(&plan, &layout) {
             return Err(io::Error::other(format!(
@@ -284,22 +313,29 @@ impl Order {
         Ok(true)
     }
 
-    /// Begins a change, or stages it and has it come next while another one is on its way.
-    async fn begin(&self, client: &mut NodeClient, change: &[&str]) -> io::Result<()> {
-        let mut words = change;
-        while let Err(error) = client.ask(words) {
+    /// Begins a change, or stages it and has it come next while another one is on its way, and follows it.
+    async fn carry_out(
+        &self,
+        client: &mut NodeClient,
+        change: &[&str],
+        removes: bool,
+    ) -> io::Result<Followed> {
+        let mut words = change.to_vec();
+        while let Err(error) = client.ask(&words) {
             if KnownError::of_text(&error.to_string()) != Some(KnownError::ChangeUnderWay) {
                 return Err(error);
             }
             eprintln!("Another change is on its way; this one comes next");
-            self.follow(client).await?;
-            if change.first() == Some(&"DYNAMO.REPLACE") {
+            if let stalled @ Followed::WaitsFor(_) = self.follow(client, removes).await? {
+                return Ok(stalled);
+            }
+            if let ["DYNAMO.replace", _, by] = change {
                 // A replaced node is no longer a member: only its partitions remain to be given
                 // away.
-                words = &["DYNAMO.LAYOUT", "COMMIT"];
+                words = vec!["DYNAMO.JOIN", *by];
             }
         }
-        Ok(())
+        self.follow(client, removes).await
     }
 
     fn tell_in_force(&self, layout: &Reply) {
@@ -325,12 +361,28 @@ impl Order {
     }
 
     /// Waits until a change is over, and tells people how it gets on. On a terminal that is one line.
-    async fn follow(&self, client: &mut NodeClient) -> io::Result<()> {
+    ///
+    /// A change that `removes` members may still be staged, and does not wait for others that are down: they have often
+    /// failed together.
+    async fn follow(&self, client: &mut NodeClient, removes: bool) -> io::Result<Followed> {
         let live = io::stderr().is_terminal();
         let mut last = String::new();
+        let mut timer = DownTimer::default();
         loop {
-            let transfers = client.ask(&["DYNAMO.TRANSFERS"])?;
-            let now = progress(&transfers);
+            let mut now = progress(&client.ask(&["DYNAMO.TRANSFERS"])?);
+            let mut end = Followed::Over;
+            if removes {
+                let layout = client.ask(&["DYNAMO.LAYOUT"])?;
+                if !departure::is_removing(&layout) {
+                    now = None;
+                } else if let Some(down) = timer.overdue(&layout) {
+                    (now, end) = (None, Followed::WaitsFor(down));
+                } else {
+                    now.get_or_insert_with(|| {
+                        "Waiting for a node that is ready to begin the change".to_owned()
+                    });
+                }
+            }
             if self.json {
                 // JSON output has no progress lines.
             } else if live {
@@ -338,11 +390,23 @@ impl Order {
             } else if let Some(now) = now.as_ref().filter(|now| **now != last) {
                 eprintln!("{now}");
             }
-            let Some(now) = now else { break };
+            let Some(now) = now else { return Ok(end) };
             last = now;
             sleep(LOOK).await;
         }
-        Ok(())
+    }
+}
+
+/// Why a change is no longer followed.
+enum Followed {
+    Over,
+    /// These members are down.
+    WaitsFor(Vec<String>),
+}
+
+fn warn_of_losses(plan: &Reply) {
+    for line in departure::warnings(plan) {
+        eprintln!("Warning: {line}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Changes of layout as this node takes part in them: it says how far it has come, pulls what it is to own, and proposes
 //! what it was told to (see [`crate::cluster::change`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,6 +101,8 @@ pub enum Wish {
     },
     /// A member that is away for good goes.
     Remove(NodeId),
+    /// Several such members go, or none of them.
+    RemoveAll(BTreeSet<NodeId>),
     /// N.
     Replicas(u8),
     /// N of one database; none: that of all others.
@@ -445,11 +447,11 @@ impl LayoutChanges {
         match wish {
             // Those that are left may wait for the member that is to go, and not be ready before
             // that is done.
-            Wish::Remove(_) => self.check_looked_around()?,
+            Wish::Remove(_) | Wish::RemoveAll(_) => self.check_looked_around()?,
             _ => self.check_informed()?,
         }
         // A member that was removed loses its places without being asked for it again.
-        let is_sure = matches!(wish, Wish::Remove(_));
+        let is_sure = matches!(wish, Wish::Remove(_) | Wish::RemoveAll(_));
         let subjects = self.decide(|next| {
             next.settle_on(next.settled());
             let subjects = self.note_wish(next, wish)?;
@@ -585,6 +587,10 @@ impl LayoutChanges {
                 Ok(vec![Subject::Member(*node)])
             }
             Wish::Remove(node) => self.note_removal(next, *node),
+            Wish::RemoveAll(nodes) => {
+                let each = nodes.iter().map(|node| self.note_removal(next, *node));
+                Ok(each.collect::<Result<Vec<_>, _>>()?.concat())
+            }
             Wish::Replace { gone, by } => {
                 let place = next.place_of(*gone).ok_or(LayoutError::NothingToReplace)?;
                 if next

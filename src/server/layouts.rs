@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Server;
 use super::operate::{int, millis, node_or_nil};
+use super::removal_loss::RemovalLoss;
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::{ClusterView, Membership, Subject};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
@@ -23,11 +24,21 @@ impl Server {
             OfLayout::Show => Ok(self.layout()),
             OfLayout::Plan(change) => self.plan(change.as_ref()),
             OfLayout::Transfers => Ok(self.transfers()),
-            OfLayout::Change(change, commits) => node
-                .layout
-                .wish(&self.wish(change)?, *commits)
-                .map(|()| Reply::ok())
-                .map_err(error),
+            OfLayout::Change(change, commits) => {
+                let before = node.coordinator.view.load_full();
+                let done = node.layout.wish(&self.wish(change)?, *commits);
+                if let Some(RemovalLoss {
+                    at_risk: at_risk @ 1..,
+                    lost,
+                    ..
+                }) = self.removal_loss(&before, &node.membership())
+                {
+                    tracing::warn!(
+                        "Acknowledged writes of {at_risk} partitions may be lost with the removed nodes; {lost} have no other copy"
+                    );
+                }
+                done.map(|()| Reply::ok()).map_err(error)
+            }
             OfLayout::Commit => node.layout.commit(&[]).map(|()| Reply::ok()).map_err(error),
             OfLayout::Revert => node.layout.revert().map(|()| Reply::ok()).map_err(error),
         }
@@ -56,7 +67,9 @@ impl Server {
                 zone: zone.clone(),
             },
             LayoutEdit::Leave(node) => Wish::Leave(id(node)?),
-            LayoutEdit::Remove(node) => Wish::Remove(id(node)?),
+            LayoutEdit::Remove(nodes) => {
+                Wish::RemoveAll(nodes.iter().map(id).collect::<Result<_, _>>()?)
+            }
             LayoutEdit::Replace { gone, by } => Wish::Replace {
                 gone: id(gone)?,
                 by: id(by)?,
@@ -199,6 +212,14 @@ impl Server {
                 ("bytes", int(size)),
             ])
         });
+        let [at_risk, lost, down] = match self.removal_loss(&view, &members) {
+            Some(loss) => [
+                int(loss.at_risk),
+                int(loss.lost),
+                Reply::array(loss.down.into_iter().map(Reply::bulk)),
+            ],
+            None => [Reply::Nil, Reply::Nil, Reply::Nil],
+        };
         let changes = subjects
             .into_iter()
             .map(|subject| staged(&members, &view, subject));
@@ -213,6 +234,9 @@ impl Server {
                 "bytes-moved",
                 int(moves.iter().map(|one| bytes.of(one.db)).sum()),
             ),
+            ("partitions-at-risk", at_risk),
+            ("partitions-lost", lost),
+            ("also-down", down),
         ]))
     }
 

@@ -33,6 +33,7 @@ mod multi_partition;
 pub mod observe;
 mod operate;
 pub mod pubsub;
+mod removal_loss;
 pub mod rename;
 mod scripts;
 mod scrub;

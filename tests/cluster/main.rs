@@ -16,6 +16,7 @@ mod clients;
 mod cluster_mode;
 mod crowd;
 mod damage;
+mod departures;
 mod disk;
 mod disk_faults;
 mod export;

@@ -94,8 +94,8 @@ pub enum LayoutEdit {
     },
     /// A member gives away what it has, then it leaves the cluster.
     Leave(String),
-    /// A member that is away for good leaves the cluster.
-    Remove(String),
+    /// Members that are away for good leave the cluster.
+    Remove(Vec<String>),
     /// A member that is away for good leaves, and another takes its place.
     Replace {
         /// The member that is away.

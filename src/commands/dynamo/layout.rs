@@ -64,9 +64,9 @@ pub(in crate::commands) const DRAIN: Spec = change(
 );
 pub(in crate::commands) const REMOVE: Spec = change(
     "REMOVE",
-    "node",
-    3,
-    "Removes a member that is away for good. It cannot come back.",
+    "node [node ...]",
+    -3,
+    "Removes members that are away for good, with the writes that only they have. They cannot come back.",
 );
 pub(in crate::commands) const REPLACE: Spec = change(
     "REPLACE",
@@ -157,7 +157,11 @@ fn parse(name: &[u8], rest: &mut Cursor) -> Result<LayoutEdit, CommandError> {
         }),
         b"DRAIN" => join(text(rest)?, Some(0), None),
         b"LEAVE" => Ok(LayoutEdit::Leave(text(rest)?)),
-        b"REMOVE" => Ok(LayoutEdit::Remove(text(rest)?)),
+        b"REMOVE" => {
+            let mut nodes = vec![text(rest)?];
+            nodes.extend(std::iter::from_fn(|| text(rest).ok()));
+            Ok(LayoutEdit::Remove(nodes))
+        }
         b"REPLACE" => Ok(LayoutEdit::Replace {
             gone: text(rest)?,
             by: text(rest)?,
@@ -247,7 +251,7 @@ mod tests {
                 },
             ),
             ("LEAVE n-2", LayoutEdit::Leave(node())),
-            ("REMOVE n-2", LayoutEdit::Remove(node())),
+            ("REMOVE n-2", LayoutEdit::Remove(vec![node()])),
             (
                 "REPLACE n-2 n-3",
                 LayoutEdit::Replace {

@@ -1,0 +1,64 @@
+//! Changes by which members go: what they may cost, and when they are over.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::client::{field, int, items, text};
+use crate::resp::Reply;
+
+/// How long a member may be down before the command line stops waiting for it: time for a quick restart.
+const DOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The nodes of the changes that begin with `verb`, in a list such as `["REMOVE a", "LEAVE b"]`.
+pub(super) fn nodes_to(verb: &str, changes: &Reply) -> Vec<String> {
+    let node = |change: &Reply| Some(text(change).strip_prefix(verb)?.trim_start().to_owned());
+    items(changes).iter().filter_map(node).collect()
+}
+
+/// What the user must know before the removals of a plan.
+pub(super) fn warnings(plan: &Reply) -> Vec<String> {
+    let removed = nodes_to("REMOVE", field(plan, "changes")).join(", ");
+    let mut lines = Vec::new();
+    match int(field(plan, "partitions-at-risk")) {
+        // A node of 0.2.0 does not count them.
+        None if !removed.is_empty() => lines.push(format!("acknowledged writes that are only on {removed} will be lost")),
+        None | Some(0) => {}
+        Some(count) => lines.push(format!(
+            "acknowledged writes may be lost with {removed}: {count} partitions lose a write quorum of their copies. \
+             A removed node cannot come back with its data"
+        )),
+    }
+    if let Some(count @ 1..) = int(field(plan, "partitions-lost")) {
+        lines.push(format!(
+            "{count} partitions have keys with no other copy: only a backup brings those back"
+        ));
+    }
+    for node in items(field(plan, "also-down")).iter().map(text) {
+        lines.push(format!(
+            "{node} is down too, and the removal cannot finish without it. If it does not return, acknowledged writes may be lost"
+        ));
+    }
+    lines
+}
+
+/// Whether removed members may still have partitions, by a reply to `DYNAMO.LAYOUT`.
+pub(super) fn is_removing(layout: &Reply) -> bool {
+    *field(layout, "change") != Reply::Nil
+        || !nodes_to("REMOVE", field(layout, "staged")).is_empty()
+}
+
+/// Notices that members stay down. A change of layout needs every member.
+#[derive(Default)]
+pub(super) struct DownTimer(Option<Instant>);
+
+impl DownTimer {
+    /// The members that are down, once some have been for [`DOWN_TIMEOUT`].
+    pub(super) fn overdue(&mut self, layout: &Reply) -> Option<Vec<String>> {
+        let nodes = items(field(layout, "nodes")).iter();
+        let down = nodes.filter(|node| *field(node, "live") == Reply::Bool(false));
+        let down: Vec<String> = down.map(|node| text(field(node, "node"))).collect();
+        self.0 = (!down.is_empty()).then(|| self.0.unwrap_or_else(Instant::now));
+        (self.0?.elapsed() >= DOWN_TIMEOUT).then_some(down)
+    }
+}

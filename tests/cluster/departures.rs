@@ -1,0 +1,123 @@
+//! Members that are removed or leave, through the command line.
+
+use std::fs::{self, File};
+use std::process::Stdio;
+
+use serde_json::Value as Json;
+
+use super::bucket::succeeds;
+use super::process::{Cluster, Node, eventually, program};
+
+/// The exit code and the standard error of a subcommand that must not hang.
+fn order(node: &Node, line: &str) -> (i32, String) {
+    let path = node.dir.with_extension("err");
+    let mut child = program()
+        .args(line.split(' '))
+        .args(["--port", &node.port.to_string()])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(File::create(&path).unwrap())
+        .spawn()
+        .unwrap();
+    eventually(line, || child.try_wait().unwrap().is_some());
+    (
+        child.wait().unwrap().code().unwrap(),
+        fs::read_to_string(path).unwrap(),
+    )
+}
+
+fn members(node: &Node) -> Vec<Json> {
+    let layout: Json = serde_json::from_slice(&succeeds(node, "layout --json").stdout).unwrap();
+    layout["nodes"].as_array().unwrap().clone()
+}
+
+/// A cluster with data, of which only the first `live` nodes still run.
+fn cluster(count: usize, live: usize) -> Cluster {
+    let mut cluster = Cluster::of(count, &["--partitions", "16"]);
+    let mut wire = cluster.nodes[0].wire();
+    for key in 0..50 {
+        assert_eq!(wire.say(&format!("SET key:{key} v")), "OK".into());
+    }
+    cluster.nodes[live..].iter_mut().for_each(Node::kill);
+    eventually("the others are down", || {
+        members(&cluster.nodes[0])
+            .iter()
+            .filter(|node| node["live"] == true)
+            .count()
+            == live
+    });
+    cluster
+}
+
+#[test]
+fn several_dead_nodes_are_removed_together_after_a_warning() {
+    let cluster = cluster(3, 1);
+    let node = &cluster.nodes[0];
+    for (line, why) in [
+        ("remove node-2 node-3", "16 partitions lose a write quorum"),
+        ("remove node-2 node-1 --yes", "is live"),
+        ("remove node-2 nobody --yes", "there is no node nobody"),
+    ] {
+        let (code, said) = order(node, line);
+        assert!(code == 1 && said.contains(why), "{line}: {said}");
+    }
+    assert!(
+        node.wire()
+            .say("DYNAMO.REMOVE node-2 node-3 node-1")
+            .is_error()
+    );
+    assert_eq!(members(node).len(), 3);
+
+    let (code, said) = order(node, "remove node-2 node-3 node-2 --yes");
+    assert!(
+        code == 0 && said.contains("acknowledged writes may be lost"),
+        "{said}"
+    );
+    assert_eq!(members(node).len(), 1);
+    assert_eq!(node.wire().say("SET key v"), "OK".into());
+    node.wait_until_it_says("writes of 16 partitions may be lost");
+}
+
+#[test]
+fn a_removal_that_waits_for_another_dead_node_returns_and_names_it() {
+    let cluster = cluster(4, 1);
+    let node = &cluster.nodes[0];
+    let (code, said) = order(node, "remove node-2 --yes");
+    assert!(code == 1 && said.contains("node-3 is down too"), "{said}");
+    assert!(!said.contains("lose a write quorum"), "{said}");
+    let (code, said) = order(node, "remove node-3 --yes --partial");
+    assert!(
+        code == 0 && said.contains("'redynamo remove node-4'"),
+        "{said}"
+    );
+    assert!(said.contains("lose a write quorum"), "{said}");
+    let (code, said) = order(node, "remove node-4 --yes");
+    assert!(
+        code == 0 && said.contains("4 partitions have keys with no other copy"),
+        "{said}"
+    );
+    assert_eq!(members(node)[0]["owned"], 16);
+}
+
+#[test]
+fn the_removal_of_one_node_warns_only_if_one_node_is_a_write_quorum() {
+    let cluster = cluster(3, 2);
+    let node = &cluster.nodes[0];
+    assert!(!order(node, "remove node-3").1.contains("Warning"));
+    assert_eq!(
+        node.wire()
+            .call(&["CONFIG", "SET", "database-quorum", "5 1 1"]),
+        "OK".into()
+    );
+    for line in [
+        "remove node-3",
+        "replace node-3 node-2",
+        "layout stage remove node-3",
+    ] {
+        let (_, said) = order(node, line);
+        assert!(
+            said.contains("acknowledged writes may be lost with node-3"),
+            "{line}: {said}"
+        );
+    }
+}
