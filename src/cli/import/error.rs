@@ -24,6 +24,11 @@ pub enum ImportError {
     Conflict(String),
     #[error("Cannot continue: {0}. What was copied stays; --restart deletes it and imports again")]
     CannotResume(&'static str),
+    #[error(
+        "The import is incomplete: the target lacks what is listed as left out. Run it again with --partial to accept that, \
+         or with --restart once the cause is gone"
+    )]
+    Incomplete,
     #[error("Another import is using the same state directory")]
     Locked,
     #[error("Interrupted before the import was complete; run the same command to continue")]

@@ -1,7 +1,7 @@
 //! Imports an RDB file or an AOF.
 
 use super::copier::Copier;
-use super::error::Result;
+use super::error::{ImportError, Result};
 use super::input::Input;
 use super::options::Policy;
 use super::progress::ImportStage;
@@ -42,7 +42,13 @@ impl Copier<'_> {
             self.load_head(input, head_end)?;
         }
         self.progress.lock().has_suspects = !self.state.is_empty(Table::Suspect)?;
-        flaw.map_or(Ok(()), Err)
+        match flaw {
+            Some(ImportError::Unreadable { why, .. }) if self.job.options.partial => {
+                let rest = format!("the file's last {} bytes", input.size.saturating_sub(end));
+                Ok(self.state.omit(&format!("unreadable ({why})"), &rest)?)
+            }
+            flaw => flaw.map_or(Ok(()), Err),
+        }
     }
 
     /// Finds the end of the last whole command or transaction.

@@ -57,6 +57,7 @@ use self::options::{Origin, Policy};
 use self::progress::{Display, ImportProgress, ImportStage, NODE_AWAY};
 use self::source::Primary;
 use self::state::Phase;
+use self::summary::LeftOut;
 use self::target::{ImportTarget, TargetFacts};
 use super::survey::Entrance;
 
@@ -184,23 +185,26 @@ fn run(job: &Job, directory: StateDirectory, parts: Vec<Part>) -> Result<()> {
     let outcome = copy_all(job, &mut copiers, parts, &progress);
     job.bar.finish_and_clear();
     let has_begun = copiers.iter().any(|copier| copier.at.phase != Phase::New);
-    let has_omitted = if has_begun {
+    let left_out = if has_begun {
         summary::print(job, &copiers, began.elapsed())
     } else {
-        Ok(false)
+        Ok(LeftOut::Nothing)
+    };
+    let accepts_gaps = job.options.partial || job.options.dry_run;
+    let outcome = match outcome.and(left_out) {
+        Ok(LeftOut::Data) if !accepts_gaps => Err(ImportError::Incomplete),
+        outcome => outcome,
     };
     drop(copiers);
     let has_suspects = progress.iter().any(|one| one.lock().has_suspects);
     if !has_begun || job.options.dry_run || (outcome.is_ok() && !job.is_live() && !has_suspects) {
-        return outcome
-            .and(has_omitted)
-            .and(directory.remove().map_err(ImportError::from));
+        return outcome.and(directory.remove().map_err(ImportError::from));
     }
     job.say(&format!(
         "Progress is kept in {}; delete it after the switch.",
         directory.path.display()
     ));
-    let except = if outcome.and(has_omitted)? {
+    let except = if outcome? != LeftOut::Nothing {
         ", except for what is listed above"
     } else {
         ""

@@ -25,6 +25,7 @@ Options:
   --match PATTERN               only keys that match; may be repeated
   --type TYPE                   only string, hash, list, set, zset or stream; may be repeated
   --dry-run                     read everything, write nothing, and say what would not fit
+  --partial                     exit with 0 although keys do not fit, or the end of the file is unreadable
   --list-omitted                name every key that is left out
   --state DIR                   where progress is kept (default: redynamo-import-* in this directory)
   --restart                     delete what this import has copied so far, and begin again
@@ -53,6 +54,7 @@ pub struct Import {
     pub(super) policy: Policy,
     pub(super) dry_run: bool,
     pub(super) list_omitted: bool,
+    pub(super) partial: bool,
     pub(super) restart: bool,
     pub(super) state: Option<PathBuf>,
     pub(super) retry: Duration,
@@ -163,8 +165,9 @@ impl Import {
             [(_, policy)] => policy,
             _ => return Err(wrong("say only one of --fail, --skip and --replace")),
         };
-        let [dry_run, list_omitted, restart] =
-            ["--dry-run", "--list-omitted", "--restart"].map(|flag| take_flag(words, flag));
+        let [dry_run, list_omitted, partial, restart] =
+            ["--dry-run", "--list-omitted", "--partial", "--restart"]
+                .map(|flag| take_flag(words, flag));
         let [state, authority, certificate, key] = [
             "--state",
             "--source-cacert",
@@ -209,6 +212,7 @@ impl Import {
             policy,
             dry_run,
             list_omitted,
+            partial,
             restart,
             state,
             retry,

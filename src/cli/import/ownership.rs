@@ -14,6 +14,9 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::cli::client::{field, items};
 use crate::resp::Reply;
 
+/// Why `--skip` leaves a key out. The state keeps this text.
+pub const KEPT: &str = "already in the target, and kept";
+
 /// What writing a key means for the target's own data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum KeyClaim {
@@ -105,7 +108,7 @@ impl Copier<'_> {
         }
         let policy = self.policy;
         let reason = match policy {
-            Policy::Skip => "already in the target, and kept",
+            Policy::Skip => KEPT,
             Policy::Fail if self.job.options.dry_run => {
                 "already in the target; say --replace or --skip"
             }

@@ -8,14 +8,25 @@ use indicatif::{HumanBytes, HumanCount};
 use super::copier::Copier;
 use super::error::Result;
 use super::job::Job;
+use super::ownership::KEPT;
 use super::state::Checkpoint;
 
 /// How many keys are named for each reason without `--list-omitted`, and how many characters of each.
 const EXAMPLES: usize = 3;
 const EXAMPLE_LENGTH: usize = 80;
 
-/// Returns whether anything was left out.
-pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<bool> {
+/// What an import has left out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LeftOut {
+    Nothing,
+    /// Only what `--skip` asked for.
+    Skipped,
+    /// Data that the target should have.
+    Data,
+}
+
+/// Prints the summary.
+pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<LeftOut> {
     let sum = |of: fn(&Checkpoint) -> u64| {
         copiers
             .iter()
@@ -75,5 +86,11 @@ pub fn print(job: &Job, copiers: &[Copier], took: Duration) -> Result<bool> {
             examples.join(", ")
         ));
     }
-    Ok(!reasons.is_empty())
+    Ok(if reasons.is_empty() {
+        LeftOut::Nothing
+    } else if reasons.len() == 1 && reasons.contains_key(KEPT) {
+        LeftOut::Skipped
+    } else {
+        LeftOut::Data
+    })
 }

@@ -11,6 +11,44 @@ use super::rig::{Importer, Redis, run};
 use crate::process::{Cluster, eventually};
 use crate::wire::{Value, request};
 
+/// An AOF of commands that are separated by `; `.
+fn aof(lines: &str) -> Vec<u8> {
+    lines
+        .split("; ")
+        .flat_map(|line| request(&line.split(' ').collect::<Vec<_>>()))
+        .collect()
+}
+
+#[test]
+fn an_import_that_leaves_data_out_fails_unless_that_is_accepted() {
+    let target = Cluster::of(1, &[]);
+    let node = &target.nodes[0];
+    for (key, rest, error, named) in [
+        ("a", "SELECT 20; SET far 1", "--partial", "\"far\" (db 20)"),
+        ("b", "NOSUCH odd 1", "--partial", "\"odd\" (db 0)"),
+        ("c", "MULTI", "truncated", "the file's last 15 bytes"),
+    ] {
+        let log = aof(&format!(
+            "INCR {key}; PEXPIREAT {key} 4000000000000; {rest}"
+        ));
+        fs::write(node.dir.with_file_name(key), log).unwrap();
+        Importer::start(key, node, "").fails(error);
+        let said = Importer::start(key, node, "--partial").succeeds();
+        assert!(said.contains(named), "{said}");
+        assert_eq!(node.wire().call(&["GET", key]), "1".into());
+        assert_eq!(
+            node.wire().call(&["PEXPIRETIME", key]).int(),
+            4_000_000_000_000
+        );
+    }
+    fs::write(node.dir.with_file_name("same"), aof("SET a 2")).unwrap();
+    assert!(
+        Importer::start("same", node, "--skip")
+            .succeeds()
+            .contains("and kept")
+    );
+}
+
 #[test]
 #[ignore = "needs redis-server"]
 fn a_snapshot_is_loaded_exactly_although_the_node_is_killed() {
@@ -77,11 +115,7 @@ fn nothing_expires_during_a_replay_and_a_cut_transaction_is_left_out() {
     let log = "SET kept 1 PXAT 1000; INCR kept; PEXPIREAT kept 4000000000000; SET gone 1 PXAT 1000; INCR gone; \
         RENAME gone moved; HSET h a 1 b 2; HPEXPIREAT h 1000 FIELDS 2 a b; HPERSIST h FIELDS 1 a; COPY kept copy DB 1; \
         MULTI; INCR kept";
-    let log: Vec<u8> = log
-        .split("; ")
-        .flat_map(|line| request(&line.split(' ').collect::<Vec<_>>()))
-        .collect();
-    fs::write(node.dir.with_file_name("old.aof"), log).unwrap();
+    fs::write(node.dir.with_file_name("old.aof"), aof(log)).unwrap();
     Importer::start("old.aof", node, "--db 1:5").fails("truncated");
     assert_eq!(
         ours.say("MGET kept gone moved").items(),
@@ -107,7 +141,7 @@ fn what_does_not_fit_is_named_and_stops_nothing() {
     for (from, words, keys) in [
         (source.url(), "--dry-run", 2),
         (source.save(), "--dry-run", 2),
-        (source.save(), "", 3),
+        (source.save(), "--partial", 3),
     ] {
         let said = Importer::start(
             &from,

@@ -265,7 +265,7 @@ fn filters_and_databases_apply_to_changes_too() {
     let ours = &mut target.nodes[0].wire();
     run(ours, "SELECT 3; RPUSH app:taken old");
     source.run("RPUSH app:a 1; RPUSH app:b 2; RPUSH app:c 3; RPUSH other 4; SET app:text 5; SELECT 3; RPUSH app:z 0");
-    let words = "--db 0:3 --db 1:4 --match app:* --type list --replace";
+    let words = "--db 0:3 --db 1:4 --match app:* --type list --replace --partial";
     let importer = Importer::start(&source.url(), &target.nodes[0], words).caught_up();
     source
         .run("RENAME other app:in; RENAME app:a out; SET app:b text; MOVE app:c 1; RPUSH app:taken new; SADD app:s 1");
@@ -312,7 +312,8 @@ fn libraries_and_the_commands_of_newer_servers_are_followed() {
         .into_iter()
         .filter(|line| !theirs.say(line).is_error())
         .count();
-    let importer = Importer::start(&source.url(), &target.nodes[0], "--list-omitted").caught_up();
+    let importer =
+        Importer::start(&source.url(), &target.nodes[0], "--list-omitted --partial").caught_up();
     theirs.call(&["FUNCTION", "LOAD", &code("late")]);
     fill(from_ref(&source), 10);
     for line in [
