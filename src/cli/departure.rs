@@ -1,10 +1,13 @@
 //! Changes by which members go: what they may cost, and when they are over.
 
+use std::io;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::client::{field, int, items, text};
+use super::client::{NodeClient, field, int, items, text};
+use super::orders::LOOK;
+use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::resp::Reply;
 
 /// How long a member may be down before the command line stops waiting for it: time for a quick restart.
@@ -46,6 +49,72 @@ pub(super) fn warnings(plan: &Reply) -> Vec<String> {
 pub(super) fn is_removing(layout: &Reply) -> bool {
     *field(layout, "change") != Reply::Nil
         || !nodes_to("REMOVE", field(layout, "staged")).is_empty()
+}
+
+/// If the node of `client` is `leaving`, connects to one that can tell when it has left. That one must know of the same
+/// staged changes.
+pub(super) fn turn_to_staying_node(
+    client: &mut NodeClient,
+    entrance: &Entrance,
+    leaving: &[String],
+) -> io::Result<()> {
+    let members = client.ask(&["DYNAMO.NODES"])?;
+    let is = |node: &Reply, name: &str| *field(node, name) == Reply::Bool(true);
+    let staying = items(&members)
+        .iter()
+        .filter(|node| !leaving.contains(&text(field(node, "name"))));
+    if staying.clone().any(|node| is(node, "myself")) {
+        return Ok(());
+    }
+    let ours = client.ask(&["DYNAMO.LAYOUT"])?;
+    let agrees = |theirs: Reply| {
+        ["hash", "staged"]
+            .iter()
+            .all(|name| field(&theirs, name) == field(&ours, name))
+    };
+    for node in staying.filter(|node| is(node, "ready")) {
+        if let Ok(mut other) = connect_to(entrance, &SurveyedNode::of(node))
+            && other.ask(&["DYNAMO.LAYOUT"]).is_ok_and(agrees)
+        {
+            *client = other;
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the `leaving` nodes, which own nothing by `layout`, have handed off their rows and hints and are no members
+/// any more. Returns the layout then.
+pub(super) async fn wait_until_gone(
+    client: &mut NodeClient,
+    leaving: &[String],
+    mut layout: Reply,
+) -> io::Result<Reply> {
+    let mut timer = DownTimer::default();
+    loop {
+        let mut nodes = items(field(&layout, "nodes")).iter();
+        let Some(node) = nodes.find(|node| leaving.contains(&text(field(node, "node")))) else {
+            return Ok(layout);
+        };
+        let name = text(field(node, "node"));
+        if text(field(node, "state")) != "leaving" {
+            return Err(io::Error::other(format!(
+                "{name} stays a member: another order has cancelled its leaving"
+            )));
+        }
+        if let Some(down) = timer.overdue(&layout) {
+            return Err(io::Error::other(format!(
+                "{name} is still a member, and may need {} to finish leaving: start what is down, or remove it",
+                down.join(", ")
+            )));
+        }
+        sleep(LOOK).await;
+        layout = client.ask(&["DYNAMO.LAYOUT"]).map_err(|error| {
+            io::Error::other(format!(
+                "the asked node no longer answers ({error}): 'redynamo layout' on another one shows whether {name} has left"
+            ))
+        })?;
+    }
 }
 
 /// Notices that members stay down. A change of layout needs every member.

@@ -20,7 +20,7 @@ use crate::resp::Reply;
 use crate::server::observe::survey::status::{bytes, duration, table};
 
 /// How often to ask how a change gets on.
-const LOOK: Duration = Duration::from_millis(300);
+pub(super) const LOOK: Duration = Duration::from_millis(300);
 /// How long a node that has just come may take until the change begins that gives it its part.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Characters of the bar that shows it.
@@ -224,6 +224,7 @@ impl Order {
             ["layout", "commit"] => {
                 self.change(
                     client,
+                    entrance,
                     &["DYNAMO.LAYOUT", "PLAN"],
                     &["DYNAMO.LAYOUT", "COMMIT"],
                 )
@@ -260,8 +261,13 @@ impl Order {
             _ => {
                 let plan = [&["DYNAMO.LAYOUT", "PLAN"][..], &words[..]].concat();
                 let name = format!("DYNAMO.{}", words[0]);
-                self.change(client, &plan, &[&[name.as_str()][..], &words[1..]].concat())
-                    .await
+                self.change(
+                    client,
+                    entrance,
+                    &plan,
+                    &[&[name.as_str()][..], &words[1..]].concat(),
+                )
+                .await
             }
         }
     }
@@ -281,6 +287,7 @@ impl Order {
     async fn change(
         &self,
         client: &mut NodeClient,
+        entrance: &Entrance,
         plan: &[&str],
         begin: &[&str],
     ) -> io::Result<bool> {
@@ -289,6 +296,10 @@ impl Order {
         warn_of_losses(&plan);
         if !self.yes && !agrees()? {
             return Ok(false);
+        }
+        let leaving = departure::nodes_to("LEAVE", field(&plan, "changes"));
+        if !leaving.is_empty() {
+            departure::turn_to_staying_node(client, entrance, &leaving)?;
         }
         let removed = departure::nodes_to("REMOVE", field(&plan, "changes"));
         if let Followed::WaitsFor(down) = self.carry_out(client, begin, !removed.is_empty()).await?
@@ -309,7 +320,7 @@ impl Order {
                  commit' has it happen"
             )));
         }
-        self.tell_in_force(&layout);
+        self.tell_in_force(&departure::wait_until_gone(client, &leaving, layout).await?);
         Ok(true)
     }
 

@@ -121,3 +121,19 @@ fn the_removal_of_one_node_warns_only_if_one_node_is_a_write_quorum() {
         );
     }
 }
+
+#[test]
+fn leave_returns_when_the_node_is_no_member_whichever_node_is_asked() {
+    let mut cluster = cluster(4, 4);
+    for (leaving, asked) in [(3, 0), (2, 2)] {
+        let (code, said) = order(
+            &cluster.nodes[asked],
+            &format!("leave node-{} --yes", leaving + 1),
+        );
+        cluster.nodes[leaving].kill();
+        assert_eq!(code, 0, "{said}");
+        eventually("the others do not miss it", || {
+            members(&cluster.nodes[0]).len() == leaving
+        });
+    }
+}
