@@ -2,11 +2,12 @@
 //! went.
 
 use std::cell::OnceCell;
-use std::io::{Read, Write, stderr, stdin, stdout};
+use std::io::{Read, Write, stdin, stdout};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use redynamo::cli::output::{eprint_line, print_line};
 use redynamo::cli::survey::Entrance;
 use redynamo::cli::{self, Invocation, Surroundings};
 use redynamo::config::{self, Settings};
@@ -75,21 +76,21 @@ fn check(settings: &Settings) -> ExitCode {
     if let Err(why) = Tls::default().configure(&settings.config().tls) {
         return ended(Err(format!("Failed to configure TLS: {why}")));
     }
-    settings.notes().iter().for_each(|note| println!("{note}"));
+    settings.notes().iter().for_each(print_line);
     settings
         .config()
         .facts()
         .iter()
         .chain(&settings.config().doubts)
-        .for_each(|line| println!("{line}"));
-    println!("The configuration is sound");
+        .for_each(print_line);
+    print_line("The configuration is sound");
     ExitCode::SUCCESS
 }
 
 fn ping(entrance: &Entrance) -> ExitCode {
     match cli::ping::ping(entrance, Duration::from_secs(2)) {
         Ok(answer) => {
-            println!("{answer}");
+            print_line(&answer);
             if cli::ping::is_serving(&answer) {
                 ExitCode::SUCCESS
             } else {
@@ -107,8 +108,7 @@ fn ended<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // For a node in the background, the reader of standard error may be gone.
-            let _ = writeln!(stderr(), "{error}");
+            eprint_line(error);
             ExitCode::FAILURE
         }
     }

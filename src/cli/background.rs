@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use super::output::eprint_line;
 use crate::config::Config;
 use crate::runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
 
@@ -32,8 +33,8 @@ pub fn begin(
         return None;
     }
     if std::process::id() == 1 {
-        eprintln!(
-            "daemonize: a container ends with its first process, so this one stays in the foreground"
+        eprint_line(
+            "daemonize: a container ends with its first process, so this one stays in the foreground",
         );
         return None;
     }
@@ -70,12 +71,12 @@ fn see_through(mut child: Child, timeout: Duration) -> io::Result<()> {
     loop {
         match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(line) if line == READY => return Ok(()),
-            Ok(line) => eprintln!("{line}"),
+            Ok(line) => eprint_line(line),
             Err(RecvTimeoutError::Timeout) => {
-                eprintln!(
+                eprint_line(format_args!(
                     "The node, process {}, is still starting in the background: see its log",
                     child.id()
-                );
+                ));
                 return Ok(());
             }
             Err(RecvTimeoutError::Disconnected) => {

@@ -10,6 +10,7 @@ use clap::Command;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::client::NodeClient;
+use super::output::eprint_line;
 use super::survey::Entrance;
 use super::{Refusal, help, raw_words, take_value};
 use crate::base::crc64;
@@ -154,20 +155,20 @@ fn report(summary: &ExportSummary, took: Duration) {
         with_siblings,
         ..
     } = *summary;
-    eprintln!(
+    eprint_line(format_args!(
         "Exported {keys} keys, {}, in {:.1} s",
         bytes(summary.bytes as f64),
         took.as_secs_f64()
-    );
-    eprintln!(
+    ));
+    eprint_line(format_args!(
         "RDB version {}, for {} and later",
         version.name(),
         version.servers()
-    );
-    eprintln!("Keys with siblings, written as plain reads answer them: {with_siblings}");
-    summary
-        .warnings()
-        .for_each(|warning| eprintln!("{warning}"));
+    ));
+    eprint_line(format_args!(
+        "Keys with siblings, written as plain reads answer them: {with_siblings}"
+    ));
+    summary.warnings().for_each(eprint_line);
 }
 
 /// Where the snapshot goes. A regular file gets its name only when it is whole, so a failure spares an earlier export.

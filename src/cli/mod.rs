@@ -14,6 +14,7 @@ mod help;
 pub mod import;
 pub mod local;
 pub mod orders;
+pub mod output;
 pub mod ping;
 mod scrub;
 pub mod secrets;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
+use self::output::eprint_line;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
 use crate::config::{ConfigError, REDIS_VERSION, Settings, Sources};
 use crate::server::observe::survey::{doctor, status};
@@ -114,7 +116,7 @@ impl Refusal {
                 u8::try_from(error.exit_code()).map_or(ExitCode::FAILURE, ExitCode::from)
             }
             _ => {
-                eprintln!("{self}");
+                eprint_line(self);
                 ExitCode::FAILURE
             }
         }
@@ -405,7 +407,7 @@ pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("{error}");
+            eprint_line(error);
             ExitCode::FAILURE
         }
     }

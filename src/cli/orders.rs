@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::backup;
 use super::client::{NodeClient, field, int, items, text};
 use super::departure::{self, DownTimer};
+use super::output::{eprint, eprint_line, print_line};
 use super::raw_words;
 use super::survey::{Entrance, connect};
 use crate::commands::core::known_error::KnownError;
@@ -174,7 +175,7 @@ impl Order {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
             Err(error) => {
-                eprintln!("{}", self.complaint(&error));
+                eprint_line(self.complaint(&error));
                 ExitCode::FAILURE
             }
         }
@@ -274,7 +275,7 @@ impl Order {
 
     fn conclude(&self, report: backup::Report) -> io::Result<bool> {
         self.show(&Reply::Array(report.nodes));
-        report.warnings.iter().for_each(|line| eprintln!("{line}"));
+        report.warnings.iter().for_each(eprint_line);
         report
             .failure
             .map_or(Ok(true), |why| Err(io::Error::other(why)))
@@ -310,7 +311,7 @@ impl Order {
                 down.join(", "),
                 down.join(" ")
             );
-            eprintln!("{why}");
+            eprint_line(why);
             return Ok(self.partial);
         }
         let layout = client.ask(&["DYNAMO.LAYOUT"])?;
@@ -336,7 +337,7 @@ impl Order {
             if KnownError::of_text(&error.to_string()) != Some(KnownError::ChangeUnderWay) {
                 return Err(error);
             }
-            eprintln!("Another change is on its way; this one comes next");
+            eprint_line("Another change is on its way; this one comes next");
             if let stalled @ Followed::WaitsFor(_) = self.follow(client, removes).await? {
                 return Ok(stalled);
             }
@@ -351,12 +352,14 @@ impl Order {
 
     fn tell_in_force(&self, layout: &Reply) {
         if !self.json {
-            println!(
+            print_line(format_args!(
                 "Layout {} is in force, and none is on its way",
                 int(field(layout, "version")).unwrap_or_default()
-            );
+            ));
             for node in without_part(layout) {
-                println!("{node} owns nothing: 'redynamo join {node}' gives it its part");
+                print_line(format_args!(
+                    "{node} owns nothing: 'redynamo join {node}' gives it its part"
+                ));
             }
         }
     }
@@ -397,9 +400,12 @@ impl Order {
             if self.json {
                 // JSON output has no progress lines.
             } else if live {
-                eprint!("\r\x1b[K{}", now.as_deref().unwrap_or_default());
+                eprint(format_args!(
+                    "\r\x1b[K{}",
+                    now.as_deref().unwrap_or_default()
+                ));
             } else if let Some(now) = now.as_ref().filter(|now| **now != last) {
-                eprintln!("{now}");
+                eprint_line(now);
             }
             let Some(now) = now else { return Ok(end) };
             last = now;
@@ -417,7 +423,7 @@ enum Followed {
 
 fn warn_of_losses(plan: &Reply) {
     for line in departure::warnings(plan) {
-        eprintln!("Warning: {line}");
+        eprint_line(format_args!("Warning: {line}"));
     }
 }
 
@@ -431,7 +437,7 @@ fn agrees() -> io::Result<bool> {
     if !io::stdin().is_terminal() {
         return Err(io::Error::other("nobody is there to be asked: say --yes"));
     }
-    eprint!("Go on? [y/N] ");
+    eprint("Go on? [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
     Ok(["y", "yes"].contains(&answer.trim().to_lowercase().as_str()))

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use super::output::eprint_line;
 use crate::config::{HIDDEN_PREFIX, find};
 
 /// The words with a placeholder for each secret, and the variables that hold those.
@@ -79,7 +80,9 @@ pub fn hide() {
                 .exec()
         });
         let (Ok(error) | Err(error)) = again;
-        eprintln!("Passwords on the command line stay visible in the process list: {error}");
+        eprint_line(format_args!(
+            "Passwords on the command line stay visible in the process list: {error}"
+        ));
     }
 }
 

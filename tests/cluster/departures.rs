@@ -137,3 +137,29 @@ fn leave_returns_when_the_node_is_no_member_whichever_node_is_asked() {
         });
     }
 }
+
+#[test]
+fn a_closed_pipe_ends_no_subcommand() {
+    let cluster = cluster(3, 1);
+    let node = &cluster.nodes[0];
+    let export = format!("export {}", node.dir.with_extension("rdb").display());
+    for (line, code) in [
+        ("remove node-2", 1),
+        ("remove node-2 node-3 --yes", 0),
+        ("transfers", 0),
+        ("ping", 0),
+        ("--check-config", 0),
+        ("statsu", 1),
+        (&export, 0),
+    ] {
+        let (_, pipe) = std::io::pipe().unwrap();
+        let status = program()
+            .args(line.split(' '))
+            .args(["--port", &node.port.to_string()])
+            .stdin(Stdio::null())
+            .stdout(pipe.try_clone().unwrap())
+            .stderr(pipe)
+            .status();
+        assert_eq!(status.unwrap().code(), Some(code), "{line}");
+    }
+}
