@@ -144,7 +144,7 @@ fn draw(frame: &mut Frame, screen: &Screen) {
     ];
     let [head, nodes, middle, trouble] = Layout::vertical(heights).areas(frame.area());
     frame.render_widget(Paragraph::new(summary(survey)), head);
-    frame.render_widget(nodes_table(survey), nodes);
+    frame.render_widget(nodes_table(survey, nodes.width), nodes);
     let [rates, work, keys] = Layout::horizontal([Constraint::Fill(1); 3]).areas(middle);
     frame.render_widget(
         pairs(
@@ -173,7 +173,8 @@ fn draw(frame: &mut Frame, screen: &Screen) {
     );
 }
 
-fn nodes_table(survey: &Survey) -> Table<'static> {
+/// No column is cut: the last ones are left out where `width` is too small.
+fn nodes_table(survey: &Survey, width: u16) -> Table<'static> {
     let titles = [
         "NODE",
         "STATE",
@@ -188,15 +189,28 @@ fn nodes_table(survey: &Survey) -> Table<'static> {
         "UNVERIFIED",
         "VERSION",
     ];
+    let mut widths = titles.map(str::len);
     let rows = survey.nodes.iter().map(|node| {
+        let cells = [vec![node.name.clone()], line(node)].concat();
+        for (width, cell) in widths.iter_mut().zip(&cells) {
+            *width = Line::from(cell.as_str()).width().max(*width);
+        }
         let colour = if node.own.is_ok() {
             Color::Reset
         } else {
             Color::Red
         };
-        Row::new([vec![node.name.clone()], line(node)].concat()).style(Style::new().fg(colour))
+        Row::new(cells).style(Style::new().fg(colour))
     });
-    let widths = titles.map(|title| Constraint::Fill(title.len().max(7) as u16));
+    let rows: Vec<Row> = rows.collect();
+    // Each column is followed by a blank or the right border.
+    let needed = |count: usize| 1 + count + widths[..count].iter().sum::<usize>();
+    let count = (1..=widths.len())
+        .rfind(|count| needed(*count) <= usize::from(width))
+        .unwrap_or(1);
+    let widths = widths[..count]
+        .iter()
+        .map(|width| Constraint::Min(*width as u16));
     let head = Row::new(titles).style(Style::new().add_modifier(Modifier::BOLD));
     Table::new(rows, widths)
         .header(head)
@@ -259,6 +273,20 @@ mod tests {
         let mut terminal = Terminal::new(TestBackend::new(140, 30)).unwrap();
         terminal.draw(|frame| draw(frame, screen)).unwrap();
         terminal.backend().to_string()
+    }
+
+    #[test]
+    fn a_narrow_terminal_cuts_no_name() {
+        let mut survey = cluster();
+        survey.nodes[1].name = "cache-eu-west-1b-6379".into();
+        let mut terminal = Terminal::new(TestBackend::new(80, 8)).unwrap();
+        terminal
+            .draw(|frame| frame.render_widget(nodes_table(&survey, 80), frame.area()))
+            .unwrap();
+        let shown = terminal.backend().to_string();
+        for part in ["node-1 ", "cache-eu-west-1b-6379 ", "node-3 ", "CMDS/S"] {
+            assert!(shown.contains(part), "{part} in\n{shown}");
+        }
     }
 
     #[test]
