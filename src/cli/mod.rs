@@ -20,6 +20,7 @@ mod scrub;
 pub mod secrets;
 pub mod survey;
 pub mod top;
+mod url;
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -211,7 +212,8 @@ pub fn read(
             if flags.iter().any(|word| word == "--help" || word == "-h") {
                 return help::about(&[name.to_owned()]);
             }
-            let tls = take_flag(&mut flags, "--tls");
+            let url = url::NodeUrl::take(&mut flags)?;
+            let tls = take_flag(&mut flags, "--tls") || url.as_ref().is_some_and(|url| url.tls);
             let user = take_value(&mut flags, "--user");
             for (short, long) in REDIS_CLI_FLAGS {
                 flags
@@ -251,11 +253,14 @@ pub fn read(
             }
             .load()?;
             let entrance = survey::Entrance::of(&settings.config(), tls)?;
-            let entrance = survey::Entrance {
+            let mut entrance = survey::Entrance {
                 user,
                 password: entrance.password.or(password),
                 ..entrance
             };
+            if let Some(url) = url {
+                url.apply(&mut entrance);
+            }
             if let Some(import) = import {
                 return Ok(Invocation::Import(import, entrance));
             }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::process::{Cluster, Node, eventually};
+use super::process::{Cluster, Node, eventually, program};
 use super::wire::{Value, Wire, request};
 
 /// Says each line, and expects `OK`.
@@ -349,4 +349,34 @@ fn requirepass_is_of_one_node_and_no_other_node_takes_it_away() {
             .error()
             .starts_with("NOAUTH")
     );
+}
+
+#[test]
+fn subcommands_take_a_url_as_redis_cli_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(
+        dir.path(),
+        "node",
+        &["--requirepass", "other", "--user", "ops on >hush ~* +@all"],
+    );
+    let address = format!("127.0.0.1:{}", node.serve().port);
+    for (url, wanted) in [
+        (format!("redis://ops:hush@{address}/0"), "1 of 1"),
+        (format!("redis://:other@{address}"), "1 of 1"),
+        (format!("redis://{address}"), "it wants a password"),
+        (
+            format!("redis://ops:hush@{address}/3"),
+            "select no database",
+        ),
+        (format!("http://ops:hush@{address}"), "a URL has the form"),
+    ] {
+        let said = format!(
+            "{:?}",
+            program().args(["status", "-u", &url]).output().unwrap()
+        );
+        assert!(
+            said.contains(wanted) && !said.contains("hush"),
+            "{url}: {said}"
+        );
+    }
 }

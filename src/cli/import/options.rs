@@ -1,14 +1,14 @@
 //! The command line of `redynamo import`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Command;
-use percent_encoding::percent_decode_str;
 
 use crate::base::glob;
 use crate::base::kind::Kind;
 use crate::cli::survey::Entrance;
+use crate::cli::url::{URL_FORM, parse_url};
 use crate::cli::{Refusal, help, raw_words, take_flag, take_value};
 use crate::config::KeyFiles;
 use crate::tls;
@@ -17,6 +17,7 @@ const HELP: &str = "\
 SOURCE is one of:
   redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]   a server or any node of a Redis Cluster, followed until Ctrl-C
   rediss://...                                 the same over TLS
+  HOST:PORT                                    short for redis://HOST:PORT
   FILE                                         an RDB file, an AOF, or an appendonlydir
 
 Options:
@@ -179,7 +180,10 @@ impl Import {
             seconds.parse().map(Duration::from_secs)
         });
         let retry = retry.map_err(|_| wrong("--retry takes a number of seconds"))?;
-        let source = take_source(words)?;
+        let mut source = take_source(words)?;
+        if is_address(&source) {
+            source.insert_str(0, "redis://");
+        }
         let origin = match source.split_once("://") {
             None => Origin::File(source.into()),
             Some((scheme, rest)) => {
@@ -199,8 +203,7 @@ impl Import {
                     _ => return Err(wrong("a URL begins with redis:// or rediss://")),
                 };
                 // The URL is not quoted, since it may hold a password.
-                let malformed =
-                    || wrong("a URL has the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]");
+                let malformed = || wrong(URL_FORM);
                 let (entrance, db) = parse_url(rest).ok_or_else(malformed)?;
                 filter.only_db = db;
                 Origin::Server(Entrance { tls, ..entrance })
@@ -234,33 +237,12 @@ fn take_source(words: &mut Vec<String>) -> Result<String, Refusal> {
     ))
 }
 
-/// What follows the scheme. As with redis-cli, a login without a colon is a password.
-fn parse_url(rest: &str) -> Option<(Entrance, Option<u64>)> {
-    let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-    let (user, password) = login.split_once(':').unwrap_or(("", login));
-    let decoded = |text: &str| {
-        (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
-    };
-    let (place, db) = rest.split_once('/').unwrap_or((rest, ""));
-    let db = if db.is_empty() {
-        None
-    } else {
-        Some(db.parse().ok()?)
-    };
-    let (host, port) = match place.rsplit_once(':') {
-        Some((host, port)) if !place.ends_with(']') => (host, port.parse::<u16>().ok()?),
-        _ => (place, 6379),
-    };
-    let address = (!host.is_empty()).then(|| format!("{host}:{port}"))?;
-    Some((
-        Entrance {
-            address,
-            user: decoded(user),
-            password: decoded(password),
-            tls: None,
-        },
-        db,
-    ))
+/// Whether a source is `HOST:PORT`, and no file has that name.
+fn is_address(source: &str) -> bool {
+    let has_port = source
+        .rsplit_once(':')
+        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    has_port && !source.contains(['/', '@']) && !Path::new(source).exists()
 }
 
 fn wrong(why: &str) -> Refusal {

@@ -407,3 +407,12 @@ fn it_logs_in_over_tls_and_reads_one_database() {
         (0, 2)
     );
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_source_may_be_named_by_host_and_port() {
+    let (source, target) = (Redis::start(&[]), Cluster::of(1, &[]));
+    source.run("SET a 1");
+    Importer::start(&format!("127.0.0.1:{}", source.port), &target.nodes[0], "").switch();
+    assert_eq!(target.nodes[0].wire().say("GET a"), "1".into());
+}
