@@ -15,6 +15,9 @@ use crate::resp::Reply;
 /// How often to ask whether a node is through.
 const LOOK: Duration = Duration::from_millis(100);
 
+/// What a restore with `anew` counts.
+const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
+
 /// The outcome of a backup or a restore.
 pub(super) struct Report {
     /// One row for each node that took part.
@@ -67,16 +70,22 @@ impl NodeOutcome {
         })
     }
 
-    fn row(&self) -> Reply {
+    /// Its row of the report, with `more` fields of its status.
+    fn row(&self, more: &[&'static str]) -> Reply {
         let said = |name| field(&self.status, name).clone();
-        Reply::map([
+        let usual = [
             ("node", Reply::bulk(self.node.clone())),
             ("stage", said("stage")),
             ("regions", said("regions")),
             ("rows", said("rows")),
             ("took-ms", said("took-ms")),
             ("error", self.error.clone().map_or(Reply::Nil, Reply::bulk)),
-        ])
+        ];
+        Reply::map(
+            usual
+                .into_iter()
+                .chain(more.iter().map(|name| (*name, said(*name)))),
+        )
     }
 }
 
@@ -104,7 +113,7 @@ pub(super) async fn make(
         ),
     };
     Ok(Report {
-        nodes: outcomes.iter().map(NodeOutcome::row).collect(),
+        nodes: outcomes.iter().map(|one| one.row(&[])).collect(),
         warnings: warning.into_iter().collect(),
         failure,
     })
@@ -152,7 +161,8 @@ pub(super) async fn restore(
 ) -> io::Result<Report> {
     let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let reads_all = shared || options.contains(&"anew");
+    let anew = options.contains(&"anew");
+    let reads_all = shared || anew;
     let partial = options.contains(&"partial");
     let words = [&["DYNAMO.RESTORE", name], options].concat();
     let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
@@ -190,7 +200,10 @@ pub(super) async fn restore(
     let counts = |one: &&NodeOutcome| restored.is_none() || !one.is(KnownError::AllDamaged);
     let why = outcomes.iter().filter(counts).find_map(NodeOutcome::why);
     Ok(Report {
-        nodes: outcomes.iter().map(NodeOutcome::row).collect(),
+        nodes: outcomes
+            .iter()
+            .map(|one| one.row(if anew { KEY_COUNTS } else { &[] }))
+            .collect(),
         warnings,
         failure: why.map(|why| format!("not all of it was taken in: {why}")),
     })

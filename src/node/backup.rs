@@ -75,6 +75,12 @@ pub struct BackupStatus {
     pub regions: u64,
     /// Rows that are done.
     pub rows: u64,
+    /// Keys that were written anew.
+    pub keys_written: u64,
+    /// Keys that were not written anew because they exist.
+    pub keys_existing: u64,
+    /// Keys that were not written anew because they have expired, or a file has seen them deleted.
+    pub keys_ended: u64,
     /// Why it failed.
     pub error: Option<String>,
     /// Damaged files that a partial restore left out.

@@ -18,6 +18,9 @@ impl Server {
             ended_ms,
             regions,
             rows,
+            keys_written,
+            keys_existing,
+            keys_ended,
             error,
             skipped,
             coverage,
@@ -68,6 +71,9 @@ impl Server {
             ),
             ("missing", texts(coverage.missing)),
             ("unreachable", texts(coverage.unreachable)),
+            ("keys-written", int(keys_written)),
+            ("keys-existing", int(keys_existing)),
+            ("keys-ended", int(keys_ended)),
         ])
     }
 

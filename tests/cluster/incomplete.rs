@@ -259,3 +259,17 @@ fn a_start_without_backup_keep_removes_no_backup() {
         assert_eq!(names(&node).len(), 1 + 7);
     }
 }
+
+#[test]
+fn writing_anew_counts_the_keys_that_it_skips() {
+    let cluster = Cluster::of(1, &SMALL);
+    let (node, mut wire) = (&cluster.nodes[0], cluster.nodes[0].wire());
+    wire.say("MSET a 1 b 2 c 3");
+    wire.say("SADD set x y z");
+    succeeds(node, "backup b");
+    wire.say("DEL set");
+    let rows: Json =
+        serde_json::from_slice(&succeeds(node, "restore b anew --json").stdout).unwrap();
+    let counts = ["keys-written", "keys-existing", "keys-ended"].map(|name| rows[0][name].as_u64());
+    assert_eq!(counts, [1, 3, 0].map(Some));
+}

@@ -170,8 +170,14 @@ impl Backups {
             .take_rows(Work::Repair, count, 0)
             .await;
         let written = self.core.coordinator.write_anew(db, rows).await;
-        if written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
-            self.backup.lock().rows += count as u64;
+        let mut status = self.backup.lock();
+        match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
+            Some(true) => {
+                status.rows += count as u64;
+                status.keys_written += 1;
+            }
+            Some(false) => status.keys_existing += 1,
+            None => status.keys_ended += 1,
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::replication::{Coordinator, Finished, Task, arguments};
 use crate::resp::Reply;
 
 impl Coordinator {
-    /// Writes a key as its rows say, unless it is there, or they say that it has ended. Whether it was written.
+    /// Writes a key as its rows say, unless it exists. Whether it was written; `None` if they say that it has ended.
     ///
     /// # Errors
     /// The step that failed. A part of a collection may be there then.
@@ -23,9 +23,9 @@ impl Coordinator {
         self: &Arc<Self>,
         db: Db,
         rows: Vec<(Bytes, Cell)>,
-    ) -> Result<bool, Finished> {
+    ) -> Result<Option<bool>, Finished> {
         let (Some(spec), Some((row, _))) = (internal(b".PUT"), rows.first()) else {
-            return Ok(false);
+            return Ok(None);
         };
         let key = RowKey::decode(row.clone())
             .map_err(|error| Reply::error(error.to_string()))?
@@ -39,14 +39,14 @@ impl Coordinator {
         task: &Task,
         key: &Bytes,
         mut rows: Gathered,
-    ) -> Result<bool, Finished> {
+    ) -> Result<Option<bool>, Finished> {
         let odd = |fault: crate::model::Fault| Finished::not_done(fault.to_string());
         let read = self.over(&mut rows, task, |view| {
             Ok((view.holds(key)?, view.image(key)?))
         });
         let (holds, image) = read.map_err(odd)?;
         if holds.kind().is_none() {
-            return Ok(false);
+            return Ok(None);
         }
         let put = self
             .put_image(task, task.db, key, image.as_ref(), true)
@@ -76,7 +76,7 @@ impl Coordinator {
             .await?;
             from = next;
         }
-        Ok(put.reply == Reply::Int(1))
+        Ok(Some(put.reply == Reply::Int(1)))
     }
 }
 
