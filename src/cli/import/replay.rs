@@ -37,6 +37,23 @@ pub fn read_batch(
     Ok(batch)
 }
 
+/// Redis logs a trim with `~` as the exact one that it came to, and leaves its `LIMIT` in place. Its loader and its replicas
+/// ignore that limit; from a client it is an error.
+fn without_logged_limit(mut command: Args) -> Args {
+    let mut at = 2;
+    while let Some(option) = command.get(at) {
+        let next = command.get(at + 1).map(|word| &word[..]);
+        match (&option.to_ascii_uppercase()[..], next) {
+            (b"NOMKSTREAM", _) => at += 1,
+            (b"MAXLEN" | b"MINID", Some(b"=")) => at += 3,
+            (b"LIMIT", Some(_)) => drop(command.drain(at..at + 2)),
+            // The id, after which these words are fields, or a bound that Redis did not rewrite.
+            _ => break,
+        }
+    }
+    command
+}
+
 impl Copier<'_> {
     /// Applies a batch and moves the checkpoint past it. `primary` is none for a file.
     pub fn apply(&mut self, batch: Vec<(Args, u64)>, primary: Option<&mut Primary>) -> Result<()> {
@@ -122,6 +139,7 @@ impl Replay<'_, '_, '_> {
             (b"RESTORE" | b"RESTORE-ASKING", [key, ttl, dump, options @ ..]) => {
                 self.restore(key, ttl, dump, options)?
             }
+            (b"XADD" | b"XTRIM", _) => self.change(without_logged_limit(command))?,
             _ => self.change(command)?,
         }
         self.copier.at.changes += 1;

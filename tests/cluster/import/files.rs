@@ -237,3 +237,28 @@ fn the_reader_notices_every_cut_and_every_changed_byte() {
         source.run("CONFIG SET rdbcompression yes");
     }
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn trims_with_a_limit_are_replayed_from_a_log_and_from_a_server() {
+    let source = Redis::start(&["--appendonly", "yes", "--stream-node-max-entries", "2"]);
+    let [following, loading] = [(); 2].map(|()| Cluster::of(1, &[]));
+    let importer = Importer::start(&source.url(), &following.nodes[0], "").caught_up();
+    for id in 1..=9 {
+        source.run(&format!(
+            "XADD a MAXLEN ~ 3 LIMIT 100 {id} LIMIT 1; XADD b limit 2 minid ~ 5 {id} f v; XADD c {id} f v; XADD d {id} f v"
+        ));
+    }
+    source.run("XADD a NOMKSTREAM MAXLEN ~ 1 LIMIT 0 * f v; XTRIM c MAXLEN ~ 1 LIMIT 4; XTRIM d MINID ~ 99 LIMIT 50");
+    let said = importer.switch();
+    assert!(!said.contains("copied again"), "{said}");
+    let log = source.path(if source.version() < (7, 0) {
+        "appendonly.aof"
+    } else {
+        "appendonlydir"
+    });
+    Importer::start(&log, &loading.nodes[0], "").succeeds();
+    for target in [following, loading] {
+        assert_equal(from_ref(&source), &target.nodes[0], &[]);
+    }
+}
