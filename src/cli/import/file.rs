@@ -23,13 +23,16 @@ impl Copier<'_> {
             Checked::default()
         };
         let head_end = head.end;
-        let Checked { end, flaw } = if head.flaw.is_some() {
+        let Checked { end, flaw } = if head.flaw.is_some() || input.has_end_mark_at(head_end)? {
             head
         } else {
             self.check_commands(input, head_end)?
         };
         // Without its end, nothing vouches for the file.
         if flaw.is_some() && self.policy == Policy::Replace {
+            self.job.say(
+                "The end of the file is unreadable, so no key is replaced in spite of --replace.",
+            );
             self.policy = Policy::Skip;
         }
         if self.at.phase != Phase::New {

@@ -12,6 +12,19 @@ use crate::resp::inline;
 
 pub type Contents = BufReader<Box<dyn Read>>;
 
+/// A diskless transfer ends with so many hexadecimal digits. `redis-cli --rdb -` cannot cut them off its output.
+const END_MARK_BYTES: usize = 40;
+
+/// How compressed files begin, and the program that unpacks them.
+const COMPRESSED: [(&[u8], &str); 6] = [
+    (b"\x1f\x8b", "gzip -d"),
+    (b"\x28\xb5\x2f\xfd", "zstd -d"),
+    (b"\xfd7zXZ", "xz -d"),
+    (b"BZh", "bzip2 -d"),
+    (b"\x04\x22\x4d\x18", "lz4 -d"),
+    (b"PK\x03\x04", "unzip"),
+];
+
 pub struct Input {
     /// What messages call it.
     name: String,
@@ -87,8 +100,29 @@ impl Input {
             start if rdb::is_snapshot(start) => Ok(true),
             [b'*' | b'#', ..] => Ok(false),
             [] => Err(self.unreadable(io::Error::other("it is empty"))),
-            _ => Err(self.unreadable(io::Error::other("it is neither an RDB file nor an AOF"))),
+            start => {
+                let why = match COMPRESSED
+                    .iter()
+                    .find(|(magic, _)| start.starts_with(magic))
+                {
+                    Some((_, tool)) => format!("it is compressed; unpack it first with '{tool}'"),
+                    None => "it is neither an RDB file nor an AOF".to_owned(),
+                };
+                Err(self.unreadable(io::Error::other(why)))
+            }
         }
+    }
+
+    /// Whether only the end mark of a diskless transfer follows `offset`.
+    pub fn has_end_mark_at(&self, offset: u64) -> Result<bool> {
+        if self.size.saturating_sub(offset) != END_MARK_BYTES as u64 {
+            return Ok(false);
+        }
+        let mut mark = [0; END_MARK_BYTES];
+        self.read_from(offset)?
+            .read_exact(&mut mark)
+            .map_err(|error| self.unreadable(error))?;
+        Ok(mark.iter().all(u8::is_ascii_hexdigit))
     }
 
     pub fn snapshot(&self) -> Result<rdb::SnapshotReader<Contents>> {

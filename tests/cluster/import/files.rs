@@ -262,3 +262,20 @@ fn trims_with_a_limit_are_replayed_from_a_log_and_from_a_server() {
         assert_equal(from_ref(&source), &target.nodes[0], &[]);
     }
 }
+
+#[test]
+fn the_end_mark_of_a_diskless_transfer_is_no_damage_and_compression_is_named() {
+    let target = Cluster::of(1, &[]);
+    let node = &target.nodes[0];
+    let import = |name: &str, parts: &[&[u8]]| {
+        fs::write(node.dir.with_file_name(name), parts.concat()).unwrap();
+        Importer::start(name, node, "--replace")
+    };
+    let snapshot = b"REDIS0009\xfe\x00\x00\x01a\x03new\xff\0\0\0\0\0\0\0\0";
+    node.wire().say("SET a old");
+    import("dump.rdb.gz", &[b"\x1f\x8b\x08\0"]).fails("gzip -d");
+    import("damaged.rdb", &[snapshot, &[b'z'; 40]]).fails("beyond byte");
+    assert_eq!(node.wire().say("GET a"), "old".into());
+    import("dump.rdb", &[snapshot, &b"0a1f".repeat(10)]).succeeds();
+    assert_eq!(node.wire().say("GET a"), "new".into());
+}
