@@ -186,6 +186,7 @@ pub struct ClusterView {
     pub slots: SlotMap,
     /// By partition: up to which N this node is the only owner, and has the only replica slot.
     sole: Vec<u8>,
+    is_sole_everywhere: bool,
 }
 
 impl ClusterView {
@@ -234,15 +235,14 @@ impl ClusterView {
             epoch,
             nodes,
             sole: Vec::new(),
+            is_sole_everywhere: false,
             slots,
         };
+        let partitions = view.ring.partitions();
+        let sole: Vec<u8> = partitions.iter().map(|at| view.sole_up_to(at)).collect();
         ClusterView {
-            sole: view
-                .ring
-                .partitions()
-                .iter()
-                .map(|at| view.sole_up_to(at))
-                .collect(),
+            is_sole_everywhere: view.is_alone() && sole.iter().all(|most| *most == u8::MAX),
+            sole,
             ..view
         }
     }
@@ -497,6 +497,11 @@ impl ClusterView {
     /// Whether `node` answers, as far as this node knows.
     pub fn is_live(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|standing| standing.live)
+    }
+
+    /// Whether this node is the whole cluster, and the layout says so too.
+    pub fn is_sole_everywhere(&self) -> bool {
+        self.is_sole_everywhere
     }
 
     /// Whether this node is the whole cluster.

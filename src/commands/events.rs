@@ -13,6 +13,7 @@ use super::core::call::Call;
 use super::core::handling::Mark;
 use super::core::notify::Events;
 use super::core::spec::{Group, Handler, Spec};
+use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
@@ -94,6 +95,8 @@ pub struct Event {
     pub class: Classes,
     /// Its name.
     pub name: Bytes,
+    /// The database of the key.
+    pub db: Db,
     /// The key.
     pub key: Bytes,
 }
@@ -107,17 +110,12 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     }
     for became in draft.changed_since() {
         if let Ok(row) = RowKey::decode(became.head.clone()) {
-            events.extend(of_key(call, draft.now(), &row.key, &became));
+            events.extend(of_key(call, draft.now(), &row, &became));
         }
     }
-    // Rows stand in the order of their changes, but subscribers get `rename_from` first.
-    if events.iter().any(|event| event.name == "rename_to") {
-        events.sort_by_key(|event| {
-            ["rename_from", "rename_to"]
-                .iter()
-                .position(|name| event.name == *name)
-                .map(|at| at + 1)
-        });
+    // Rows stand in the order of their changes, but subscribers get the event of the source first.
+    if let Some(Events::Moves(from, to)) = call.spec.events {
+        events.sort_by_key(|event| [from, to].iter().position(|name| event.name == *name));
     }
     events
 }
@@ -138,13 +136,14 @@ pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
     for became in draft.changed_since() {
-        let Ok(RowKey { key, .. }) = RowKey::decode(became.head.clone()) else {
+        let Ok(RowKey { db, key, .. }) = RowKey::decode(became.head.clone()) else {
             continue;
         };
         let mut add = |class, name: &'static str| {
             events.push(Event {
                 class,
                 name: name.into(),
+                db,
                 key: key.clone(),
             })
         };
@@ -161,14 +160,15 @@ pub fn of_reaping(draft: &Draft) -> Vec<Event> {
 }
 
 /// The events that a call at `now` causes for one key.
-fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Event; 2]> {
-    let spec = call.spec;
+fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Event; 2]> {
+    let (spec, db, key) = (call.spec, row.db, &row.key);
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));
     let mut events = SmallVec::new();
     let mut add = |class, name: Bytes| {
         events.push(Event {
             class,
             name,
+            db,
             key: key.clone(),
         })
     };
@@ -183,8 +183,8 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
         (None, None) => {}
         (Some(_), None) => {
             let edits = match spec.events {
-                Some(Events::Renames) => {
-                    add(Classes::GENERIC, word(b"rename_from"));
+                Some(Events::Moves(from, _)) => {
+                    add(Classes::GENERIC, from.into());
                     return events;
                 }
                 Some(Events::Step) => return events,
@@ -210,7 +210,7 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
             }
             let expires = end.ms().is_some();
             match spec.events {
-                Some(Events::Renames) => add(Classes::GENERIC, word(b"rename_to")),
+                Some(Events::Moves(_, to)) => add(Classes::GENERIC, to.into()),
                 Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
                 Some(Events::Step | Events::StoringStep) => {}
@@ -236,10 +236,11 @@ fn of_key(call: &Call, now: u64, key: &Bytes, became: &Became) -> SmallVec<[Even
 }
 
 /// The event of a command that ran as steps on several nodes.
-pub fn own(spec: &Spec, key: &Bytes) -> Event {
+pub fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
     Event {
         class: class_of(spec),
         name: own_event(spec),
+        db,
         key: key.clone(),
     }
 }

@@ -14,10 +14,9 @@ use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
 use redynamo::commands::core::session::ClientMode;
 use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
-use redynamo::commands::generic::sort::{Pattern, Sort, elements_of};
 use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
 use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
-use redynamo::commands::{Call, CommandError, Prefixed, Session, list, resolve};
+use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
 use redynamo::model::{
@@ -62,7 +61,7 @@ impl RowSource for Rows {
         Ok((shown.collect(), next))
     }
 
-    fn clock(&self) -> Clock {
+    fn clock(&self, _: &[u8]) -> Clock {
         self.clock.clone()
     }
 
@@ -295,12 +294,6 @@ impl TestReplica {
         let spec = resolve(args)?;
         let call = Call { spec, args };
         match spec.run {
-            _ if spec
-                .reads_undeclared_keys
-                .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(&call)) =>
-            {
-                self.sort(&call)
-            }
             Handler::Read(run) => self.view(self.session.db, |view| run(&call, view)),
             Handler::Write(run) => {
                 let reply = self.edit(self.session.db, |draft| run(&call, draft))?;
@@ -322,46 +315,6 @@ impl TestReplica {
             Handler::Container => {
                 unreachable!("a container without a subcommand has a wrong number of arguments")
             }
-        }
-    }
-
-    /// SORT with patterns.
-    fn sort(&mut self, call: &Call) -> Result<Reply, CommandError> {
-        let (sort, db) = (Sort::parse(call)?, self.session.db);
-        let (kind, elements) = self.view(db, |view| elements_of(view, call.arg(1)))?;
-        let weights = sort.weighed_by().map(|by| {
-            elements
-                .iter()
-                .map(|element| self.named(by, element))
-                .collect()
-        });
-        let elements = sort.arrange(kind, elements, weights)?;
-        let pairs = elements
-            .iter()
-            .flat_map(|element| sort.gets.iter().map(move |get| (get, element)));
-        let keys = pairs.filter(|(get, _)| matches!(get, Pattern::Key { .. }));
-        let found: Vec<_> = keys
-            .map(|(get, element)| self.named(get, element))
-            .collect();
-        let shown = sort.show(&elements, found);
-        let Some(target) = &sort.store else {
-            return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)));
-        };
-        let shown: Vec<Bytes> = shown.into_iter().map(Option::unwrap_or_default).collect();
-        self.edit(db, |draft| Ok(list::replace(draft, target, &shown)?))?;
-        Ok(Reply::Int(shown.len() as i64))
-    }
-
-    fn named(&mut self, pattern: &Pattern, element: &[u8]) -> Option<Bytes> {
-        let (key, field) = pattern.key_of(element)?;
-        let reply = match field {
-            None => self.call(&["GET".into(), key]),
-            Some(field) => self.call(&["HGET".into(), key, field]),
-        };
-        if let Reply::Bulk(text) = reply {
-            Some(text)
-        } else {
-            None
         }
     }
 

@@ -84,7 +84,7 @@ fn remarks(spec: &Spec) -> String {
         remarks.push(format!("deprecated since {since}: {instead}"));
     }
     if several_keys(spec) {
-        remarks.push("keys of several partitions: not atomic".to_owned());
+        remarks.push("in a cluster, atomic only within a slot".to_owned());
     }
     remarks.join("; ")
 }

@@ -20,7 +20,7 @@ pub static TABLE: &[Spec] = &[
         .in_multi(InMulti::AtOnce),
     Spec::new("EXEC", "", Group::Transactions, Handler::Session(exec))
         .doc(
-            "Runs the commands of a transaction: isolated and all or nothing if their keys lie in one slot.",
+            "Runs the commands of a transaction: isolated and all or nothing on a single node, or within a slot.",
             "1.2.0",
             "Depends on commands in the transaction",
         )

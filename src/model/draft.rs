@@ -5,14 +5,16 @@
 //! replaces itself never leave it, but their dots do, as superseded: so that clocks stay without gaps.
 
 mod collections;
+mod overlay;
 mod reading;
+mod regions;
 mod removal_dot;
 mod row_edit;
 mod savepoint;
 mod score;
 mod strings;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,6 +22,9 @@ use smallvec::SmallVec;
 
 use self::collections::Collections;
 pub use self::collections::WALKED;
+use self::overlay::Overlay;
+pub use self::regions::RegionChanges;
+use self::regions::{AnyRegion, context_for};
 use super::delta::Delta;
 use super::image::Image;
 use super::look::Look;
@@ -85,16 +90,19 @@ impl From<Fault> for IncrError {
     }
 }
 
-/// Rows of one region being changed.
+/// Rows being changed: of one region, or [of any](Draft::in_any_region).
 pub struct Draft<'a> {
     row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
     context: DraftContext,
+    any_region: Option<AnyRegion>,
     rows: SmallVec<[Row; 1]>,
     /// Where each row is, once there are many.
-    places: HashMap<Bytes, usize>,
-    /// Keys whose collections the draft has changed.
-    touched: SmallVec<[Collections; 1]>,
+    places: BTreeMap<Bytes, usize>,
+    /// By head row, for keys that were read in order after a change.
+    overlays: BTreeMap<Bytes, Overlay>,
+    /// Whether it ever ended a collection by a range tombstone.
+    has_cleared: bool,
     looked: bool,
     names_unissued: bool,
     /// It took back what a former attempt wrote.
@@ -105,7 +113,6 @@ pub struct Draft<'a> {
 }
 
 /// A row as the draft has it.
-#[derive(Clone)]
 struct Row {
     key: Bytes,
     before: Arc<Cell>,
@@ -114,6 +121,8 @@ struct Row {
     superseded: SmallVec<[Dot; 2]>,
     /// A head row: there are, or were, collections under its key.
     more: bool,
+    /// A head row: those collections, if the draft has changed them.
+    collections: Option<Box<Collections>>,
     /// By which save it was kept last, and at which place there.
     kept: Option<(u32, usize)>,
 }
@@ -184,8 +193,10 @@ impl<'a> Draft<'a> {
             sealer,
             context,
             rows: SmallVec::new(),
-            places: HashMap::new(),
-            touched: SmallVec::new(),
+            places: BTreeMap::new(),
+            any_region: None,
+            overlays: BTreeMap::new(),
+            has_cleared: false,
             looked: false,
             names_unissued: false,
             withdrew: false,
@@ -227,7 +238,7 @@ impl<'a> Draft<'a> {
         self.looked = true;
         let (sealer, db) = (self.sealer, self.context.region.db);
         let more = !self.known(key)?.parts().is_empty();
-        let clear = more.then(|| self.row_source.clock());
+        let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
         Ok(Context {
             clear,
             ..Context::of(self.row(key)?.cell.versions())
@@ -238,11 +249,6 @@ impl<'a> Draft<'a> {
     /// The database that it changes.
     pub fn db(&self) -> Db {
         self.context.region.db
-    }
-
-    /// Whether a key lies in the region that it changes.
-    pub fn covers(&self, key: &[u8]) -> bool {
-        self.context.partitions.of_key(key) == self.context.region.partition
     }
 
     /// Wall time of the draft, in milliseconds since the epoch.
@@ -271,9 +277,10 @@ impl<'a> Draft<'a> {
         );
     }
 
-    /// The dot of the next version that is written: what is named by it shares its name with nothing else.
-    pub fn next_dot(&self) -> Dot {
-        Dot::new(self.context.actor, self.context.counter + 1)
+    /// The dot of the next version that is written under `key`: what is named by it shares its name with nothing else.
+    pub fn next_dot(&mut self, key: &[u8]) -> Result<Dot, Fault> {
+        let DraftContext { actor, counter, .. } = self.context_of(key)?;
+        Ok(Dot::new(actor, counter + 1))
     }
 
     /// The actor that issues the draft's dots.
@@ -414,7 +421,7 @@ impl<'a> Draft<'a> {
         deadline: Deadline,
         context: &Context,
     ) -> Result<(), Fault> {
-        self.check_born(context)?;
+        self.check_born(key, context)?;
         self.clear_named(key, context)?;
         self.edit(key)?.put_with_context(data, deadline, context);
         Ok(())
@@ -422,7 +429,7 @@ impl<'a> Draft<'a> {
 
     /// Removes exactly what `context` names; says whether anything of the key is left to see.
     pub fn remove_with_context(&mut self, key: &[u8], context: &Context) -> Result<bool, Fault> {
-        self.check_born(context)?;
+        self.check_born(key, context)?;
         self.clear_named(key, context)?;
         let mut row = self.edit(key)?;
         row.remove_with_context(context);
@@ -469,10 +476,7 @@ impl<'a> Draft<'a> {
         if invariant::is_checking() {
             self.rows.iter().for_each(|row| row.check(&self.context));
         }
-        let changed = self
-            .rows
-            .into_iter()
-            .filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
+        let changed = self.rows.into_iter().filter(Row::is_changed);
         (changed.map(Row::finish).collect(), self.context.counter)
     }
 
@@ -488,16 +492,17 @@ impl<'a> Draft<'a> {
 
     fn edit_at(&mut self, at: usize) -> Edit<'_> {
         self.keep(at);
+        let row = &mut self.rows[at];
         Edit {
-            row: &mut self.rows[at],
-            context: &mut self.context,
+            context: context_for(&mut self.any_region, &mut self.context, &row.key),
+            row,
             key_ends: Deadline::Never,
         }
     }
 
     /// Refuses a context that knows of this node what this node does not.
-    fn check_born(&mut self, context: &Context) -> Result<(), Fault> {
-        let DraftContext { actor, counter, .. } = self.context;
+    fn check_born(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
+        let DraftContext { actor, counter, .. } = self.context_of(key)?;
         let shares = context
             .seen
             .iter()
@@ -549,6 +554,7 @@ impl<'a> Draft<'a> {
         if self.is_cleared(key) {
             Ok(Arc::default())
         } else {
+            self.enter_region_of(key)?;
             self.row_source.head(key)
         }
     }
@@ -574,9 +580,12 @@ impl<'a> Draft<'a> {
             made: SmallVec::new(),
             superseded: SmallVec::new(),
             more,
+            collections: None,
             kept: None,
         });
-        self.rows.len() - 1
+        let at = self.rows.len() - 1;
+        self.mark_stale(at);
+        at
     }
 
     fn place_of(&self, key: &Bytes) -> Option<usize> {
@@ -592,6 +601,10 @@ impl<'a> Draft<'a> {
 const FEW: usize = 16;
 
 impl Row {
+    fn is_changed(&self) -> bool {
+        !self.made.is_empty() || !self.superseded.is_empty()
+    }
+
     /// Checks that the row's delta will make of other replicas' rows what the draft made of this one.
     fn check(&self, context: &DraftContext) {
         let DraftContext {

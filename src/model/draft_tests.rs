@@ -35,7 +35,7 @@ impl RowSource for Rows {
         Ok((Vec::new(), None))
     }
 
-    fn clock(&self) -> Clock {
+    fn clock(&self, _: &[u8]) -> Clock {
         self.clock.clone()
     }
 }

@@ -1,7 +1,7 @@
 //! Ranks within a key's rows: the rank of a row, and the row at a rank. This module finds them by
 //! walking, for row sources that keep no counts, and adjusts them for a draft's changes.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
@@ -97,43 +97,99 @@ pub fn find(
     Ok(found)
 }
 
-/// Rows that came (1) or went (-1) since those were counted that `row_source` knows.
-pub type Moves = BTreeMap<Bytes, i64>;
+/// Row keys in ascending order.
+#[derive(Debug, Default)]
+pub struct RankedRows(VecDeque<Bytes>);
 
-/// The row that has `rank` rows before it once `moves` are made: `stored` says how many there were before one, `find` which
-/// had so many before it.
-///
-/// Of the moved rows the last is sought that will stand at `rank` or before it. It is the one, or the one lies behind it
-/// and before the next moved row: there places differ by what has moved so far.
-pub fn at_rank_after<H: ?Sized>(
-    row_source: &mut H,
-    moves: &Moves,
-    rank: u64,
-    stored: impl Fn(&mut H, &Bytes) -> Result<u64, Fault>,
-    find: impl Fn(&mut H, u64) -> Result<Option<Bytes>, Fault>,
-) -> Result<Option<Bytes>, Fault> {
-    let mut shift = 0;
-    let moved = moves.iter().map(|(row, by)| {
-        shift += by;
-        (row, *by, shift - by)
-    });
-    let moved: Vec<(&Bytes, i64, i64)> = moved.collect();
-    let mut low = 0;
-    let mut high = moved.len();
-    let mut last = None;
-    while low < high {
-        let middle = low.midpoint(high);
-        let (row, by, shift) = moved[middle];
-        let place = stored(row_source, row)?.saturating_add_signed(shift);
-        if place <= rank {
-            (low, last) = (middle + 1, Some((row, by, shift, place)));
-        } else {
-            high = middle;
+impl RankedRows {
+    /// Adds a row, unless it is there.
+    pub fn insert(&mut self, row: &Bytes) {
+        if let Err(at) = self.0.binary_search(row) {
+            self.0.insert(at, row.clone());
         }
     }
-    match last {
-        Some((row, 1.., _, place)) if place == rank => Ok(Some(row.clone())),
-        Some((_, by, shift, _)) => find(row_source, rank.saturating_add_signed(-(shift + by))),
-        None => find(row_source, rank),
+
+    /// Removes a row, if it is there.
+    pub fn remove(&mut self, row: &Bytes) {
+        if let Ok(at) = self.0.binary_search(row) {
+            self.0.remove(at);
+        }
+    }
+
+    /// How many rows stand before `row`.
+    pub fn rank(&self, row: &Bytes) -> u64 {
+        self.0.partition_point(|other| other < row) as u64
+    }
+
+    /// The row that has so many before it.
+    pub fn at_rank(&self, rank: u64) -> Option<&Bytes> {
+        self.0.get(usize::try_from(rank).ok()?)
+    }
+
+    /// For how many of the first rows `holds` is true, by a binary search.
+    fn count_while(
+        &self,
+        mut holds: impl FnMut(&Bytes) -> Result<bool, Fault>,
+    ) -> Result<u64, Fault> {
+        let (mut low, mut high) = (0, self.0.len());
+        while low < high {
+            let middle = usize::midpoint(low, high);
+            if holds(&self.0[middle])? {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low as u64)
+    }
+}
+
+/// The rows must ascend.
+impl FromIterator<Bytes> for RankedRows {
+    fn from_iter<I: IntoIterator<Item = Bytes>>(rows: I) -> Self {
+        RankedRows(rows.into_iter().collect())
+    }
+}
+
+/// How the rows of one kin differ from the stored ones. A stored row that was rewritten is both removed and added.
+#[derive(Debug, Default)]
+pub struct Moves {
+    /// Rows that count in addition.
+    pub added: RankedRows,
+    /// Stored rows that do not count.
+    pub removed: RankedRows,
+}
+
+impl Moves {
+    /// [`RowSource::rank`] after these moves.
+    pub fn rank(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
+        Ok(self.kept_before(stored, row)? + self.added.rank(row))
+    }
+
+    /// [`RowSource::at_rank`] after these moves.
+    pub fn at_rank(
+        &self,
+        stored: &mut dyn RowSource,
+        kin: &Bytes,
+        rank: u64,
+    ) -> Result<Option<Bytes>, Fault> {
+        let added = self
+            .added
+            .count_while(|row| Ok(self.rank(stored, row)? < rank))?;
+        if let Some(row) = self.added.at_rank(added)
+            && self.rank(stored, row)? == rank
+        {
+            return Ok(Some(row.clone()));
+        }
+        let kept = rank.saturating_sub(added);
+        let removed = self
+            .removed
+            .count_while(|row| Ok(self.kept_before(stored, row)? <= kept))?;
+        stored.at_rank(kin, kept.saturating_add(removed))
+    }
+
+    /// How many of the stored rows before `row` still count.
+    fn kept_before(&self, stored: &mut dyn RowSource, row: &Bytes) -> Result<u64, Fault> {
+        Ok(stored.rank(row)?.saturating_sub(self.removed.rank(row)))
     }
 }

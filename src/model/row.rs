@@ -6,9 +6,10 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
-use crate::base::id::Db;
+use crate::base::id::{Db, Region};
 use crate::base::kind::Tag;
 use crate::base::scratch::carve;
+use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 
 /// A row key taken apart.
@@ -157,6 +158,14 @@ impl RowKey {
             db,
             token,
             key: reader.bytes()?,
+        })
+    }
+
+    /// The region of an encoded row key. `None` for an invalid one.
+    pub fn region_of(row: &[u8], partitions: Partitions) -> Option<Region> {
+        Some(Region {
+            db: Db(*row.first()?),
+            partition: partitions.of_token(Self::token_of(row)?),
         })
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::compact::CompactLimits;
+use super::draft::DraftContext;
 use super::image::Image;
 use super::look::{Look, PAGE, RowPage};
 use super::rank;
@@ -14,7 +15,7 @@ use super::text::{ReadText, TextSizes};
 use super::visible::Visible;
 use crate::base::budget::{Budget, NO_MEMORY};
 use crate::base::headroom::NoHeadroom;
-use crate::base::id::Db;
+use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
@@ -164,8 +165,18 @@ pub trait RowSource {
         None
     }
 
-    /// All that has been seen of the region: what ends a collection names it.
-    fn clock(&self) -> Clock;
+    /// All that has been seen of the region of a head row that was read: what ends a collection names it.
+    fn clock(&self, head: &[u8]) -> Clock;
+
+    /// Locks a further region for a draft [in any region](super::Draft::in_any_region), and returns where its dots begin.
+    fn enter(&mut self, _region: Region, _moment: Moment) -> Result<DraftContext, Fault> {
+        Err(Fault::Store("these rows are of one region".into()))
+    }
+
+    /// The regions that were entered or read from, in that order.
+    fn entered(&self) -> &[Region] {
+        &[]
+    }
 
     /// A number for drawing at random, another each time where clients are answered.
     fn chance(&mut self) -> u64 {
@@ -232,7 +243,7 @@ impl<'a> View<'a> {
         let more = cell
             .summary()
             .is_some_and(|summary| !summary.parts.is_empty());
-        let clear = more.then(|| self.row_source.clock());
+        let clear = more.then(|| self.row_source.clock(&RowKey::head(self.db, key)));
         Context {
             clear,
             ..Context::of(cell.versions())

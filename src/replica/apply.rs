@@ -5,6 +5,7 @@
 //!
 //! A dot is searched in its own row only, never in the whole change, which may have a million rows.
 
+mod several;
 mod storing;
 mod summaries;
 
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+pub(super) use self::several::RegionDraft;
 use self::storing::put;
 use super::cache::ranks::Moved;
 use super::doubt::version_names_unissued;
@@ -50,6 +52,27 @@ impl RowUpdate {
     }
 }
 
+/// Rows of one region in the form in which they are stored.
+struct ReadyRows {
+    heads: SmallVec<[RowUpdate; 1]>,
+    /// Of each head row: its hash in the row cache, and what it changes of the Merkle tree.
+    marks: SmallVec<[(u128, u128); 1]>,
+    others: Others,
+    moved: Moved,
+}
+
+impl ReadyRows {
+    /// The changes for the store, and their number. Takes the keys out of the head rows.
+    #[inline]
+    fn changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
+        let count = self.heads.len() + self.others.len();
+        let heads = self.heads.iter_mut();
+        let heads = heads.map(|head| put(std::mem::take(&mut head.row), &head.after));
+        let others = self.others.iter().map(|(row, cell)| put(row.clone(), cell));
+        (heads.chain(others), count)
+    }
+}
+
 impl Replica {
     /// Commits what a draft changed. The delta has its rows only if it will be replicated;
     /// `fan_out` says so, and whether the change is conditional.
@@ -61,6 +84,23 @@ impl Replica {
         counter: u64,
         fan_out: Option<bool>,
     ) -> Result<(Delta, Ticket), Fault> {
+        let (delta, row_update, gained) =
+            self.updates_of_draft(state, region, changed, counter, fan_out)?;
+        let ticket = self.pass(state, region, row_update, gained, None)?;
+        state.counter = counter;
+        Ok((delta, ticket))
+    }
+
+    /// The delta of a draft, its rows for the apply path, and the dots that its region gains.
+    #[inline(always)]
+    fn updates_of_draft(
+        &self,
+        state: &RegionState,
+        region: Region,
+        changed: SmallVec<[Changed; 1]>,
+        counter: u64,
+        fan_out: Option<bool>,
+    ) -> Result<(Delta, SmallVec<[RowUpdate; 1]>, Gained), Fault> {
         // See rule 6 (amnesia): no dot is issued twice.
         let last = state.dot(state.counter);
         enforce!(
@@ -103,9 +143,7 @@ impl Replica {
             }
             row_update.push(self.row_update(region, changed.row, changed.before, changed.after)?);
         }
-        let ticket = self.pass(state, region, row_update, gained, None)?;
-        state.counter = counter;
-        Ok((delta, ticket))
+        Ok((delta, row_update, gained))
     }
 
     /// Gives the large texts that a draft made the form in which its delta carries them.
@@ -438,8 +476,25 @@ impl Replica {
         gained: Gained,
         hint: Option<NewHint>,
     ) -> Result<Ticket, Fault> {
+        let mut pages = PageChanges::default();
+        let mut ready = self.make_ready(state, region, row_update, &gained, &mut pages)?;
+        let ticket = self.submit((state, region), ready.changes(), pages, &gained, hint)?;
+        self.take_submitted(state, ready, gained, ticket);
+        Ok(ticket)
+    }
+
+    /// The first half of the apply path, which may fail: derives all that is to be stored.
+    #[inline(always)]
+    fn make_ready(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        row_update: SmallVec<[RowUpdate; 1]>,
+        gained: &[Dot],
+        pages: &mut PageChanges,
+    ) -> Result<ReadyRows, Fault> {
         if invariant::is_checking() {
-            check_updates(state, region, &row_update, &gained);
+            check_updates(state, region, &row_update, gained);
         }
         if self.taps.any() {
             self.taps
@@ -448,20 +503,19 @@ impl Replica {
         if !state.syncs_in_flight.is_empty() {
             state
                 .syncs_in_flight
-                .note_gone(&gone_with(&row_update, &gained));
+                .note_gone(&gone_with(&row_update, gained));
         }
         let (mut heads, mut others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
             (row_update, Others::new(), Moved::new())
         } else {
             self.with_summaries(state, row_update)?
         };
-        let mut pages = PageChanges::default();
         for head in &mut heads {
             let shown = state.clear.is_none().then_some(&*head.before);
-            self.page(state, &mut pages, (&head.row, shown), &mut head.after)?;
+            self.page(state, pages, (&head.row, shown), &mut head.after)?;
         }
         for (row, cell) in &mut others {
-            self.page(state, &mut pages, (row, None), cell)?;
+            self.page(state, pages, (row, None), cell)?;
         }
         let marks = heads.iter().map(|head| {
             (
@@ -485,13 +539,29 @@ impl Replica {
                 state.note_ended(row, after);
             }
         }
-        let count = heads.len() + others.len();
-        let of_heads = heads
-            .iter_mut()
-            .map(|row_update| put(std::mem::take(&mut row_update.row), &row_update.after));
-        let of_others = others.iter().map(|(row, after)| put(row.clone(), after));
-        let rows = (of_heads.chain(of_others), count);
-        let ticket = self.submit((state, region), rows, pages, &gained, hint)?;
+        Ok(ReadyRows {
+            heads,
+            marks,
+            others,
+            moved,
+        })
+    }
+
+    /// The second half, which cannot fail: takes submitted rows into memory.
+    #[inline(always)]
+    fn take_submitted(
+        &self,
+        state: &mut RegionState,
+        ready: ReadyRows,
+        gained: Gained,
+        ticket: Ticket,
+    ) {
+        let ReadyRows {
+            heads,
+            marks,
+            others,
+            moved,
+        } = ready;
         state.last = ticket;
         for (head, (hash, difference)) in heads.into_iter().zip(marks) {
             state
@@ -517,7 +587,6 @@ impl Replica {
         gained.into_iter().for_each(|dot| {
             state.clock.add(dot);
         });
-        Ok(ticket)
     }
 
     /// Stores rows that are local to this replica, or whose change is invisible to peers.

@@ -240,12 +240,24 @@ impl Effort {
         if self.stops {
             return Err(self.stop(Stop::Long));
         }
+        self.hold_region(all, true);
+        Ok(())
+    }
+
+    /// Notes all keys of the locked region as held. Work in several regions [`tells`](Held::tell) of itself in one of them.
+    pub fn hold_region(&self, all: &Arc<LongWork>, tells: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {
-            long.insert(all.hold(region, Arc::new(KeySet::all())))
-                .tell();
+            let held = long.insert(all.hold(region, Arc::new(KeySet::all())));
+            if tells {
+                held.tell();
+            }
         }
-        Ok(())
+    }
+
+    /// The rows that were counted so far.
+    pub fn rows(&self) -> usize {
+        self.rows.get()
     }
 }
 

@@ -41,6 +41,7 @@ mod seen;
 mod sendable;
 mod shown;
 mod stamps;
+mod step;
 mod sync;
 mod tap;
 mod terms;
@@ -88,6 +89,7 @@ use self::reservation::Access;
 pub use self::reservation::{Demand, Length};
 pub use self::shown::Hiding;
 use self::stamps::Stamps;
+pub use self::step::{StepCommit, StepScope};
 pub use self::sync::compare::LeafRows;
 use self::sync::proof::MissedRows;
 pub use self::sync::proof::{DueRows, HeldVersions};
@@ -406,7 +408,7 @@ impl Replica {
             admit()?;
             loop {
                 let mut row_source = self.rows(state);
-                let context = self.draft_context(state, region, now);
+                let context = self.draft_context(state, region, self.stamps.tick(now));
                 let mut draft = Draft::new(&mut row_source, &self.sealer, context);
                 let answer = change(&mut draft);
                 let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
@@ -431,11 +433,11 @@ impl Replica {
         })
     }
 
-    fn draft_context(&self, state: &RegionState, region: Region, now: u64) -> DraftContext {
+    fn draft_context(&self, state: &RegionState, region: Region, moment: Moment) -> DraftContext {
         DraftContext {
             region,
             partitions: self.partitions,
-            moment: self.stamps.tick(now),
+            moment,
             actor: state.dot(0).actor,
             counter: state.counter,
             forgot: state.forgot,
@@ -716,7 +718,7 @@ impl RowSource for Unread {
         self.0.clone().map(|()| (Vec::new(), None))
     }
 
-    fn clock(&self) -> Clock {
+    fn clock(&self, _: &[u8]) -> Clock {
         Clock::new()
     }
 }

@@ -159,6 +159,15 @@ impl RegionTable {
         }
     }
 
+    /// Like [`RegionTable::lock_for`], for a caller that holds other regions: it gives up instead of waiting for long work.
+    /// Unless those all come before this one (`in_order`), the holder may be waiting for the caller, and it hardly waits at all.
+    pub fn lock_further(&self, region: Region, keys: Keys, in_order: bool) -> Option<Locked<'_>> {
+        let locked = self.state(region).try_lock_for(OUT_OF_ORDER);
+        let locked = locked.or_else(|| in_order.then(|| self.lock_briefly(region))?)?;
+        let is_free = locked.reserved().is_none_or(|it| !it.overlaps(&keys()));
+        is_free.then(|| self.following(region, locked))
+    }
+
     /// Like [`RegionTable::lock_for`], but creates no region.
     pub fn existing_for(&self, region: Region, keys: Keys) -> Result<Option<Locked<'_>>, Fault> {
         let lock = || self.lock_for(region, keys);
@@ -255,3 +264,5 @@ impl RegionTable {
 const USUAL: Duration = Duration::from_millis(20);
 /// How often in that time it looks whether the holder's work has turned out to be long.
 const STEPS: u32 = 10;
+/// How long a lock is waited for at the risk of a deadlock: enough for a plain command to release it.
+const OUT_OF_ORDER: Duration = Duration::from_micros(100);

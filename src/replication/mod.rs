@@ -129,6 +129,14 @@ impl Task {
             is_followed: false,
         }
     }
+
+    /// The command as its handler sees it.
+    pub fn call(&self) -> Call<'_> {
+        Call {
+            spec: self.spec,
+            args: &self.args,
+        }
+    }
 }
 
 /// A command that may change rows.

@@ -13,9 +13,8 @@ use super::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
-use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
-use crate::commands::core::session::Quorum;
+use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::env::CallError;
 use crate::metrics;
@@ -43,21 +42,18 @@ impl Coordinator {
             Regions::TooLong => Started::Done(Finished::reply(Reply::error(format!(
                 "ERR key is longer than {MAX_KEY_BYTES} bytes"
             )))),
-            _ if task
-                .spec
-                .reads_undeclared_keys
-                .is_some_and(|reads_undeclared_keys| {
-                    reads_undeclared_keys(&Call {
-                        spec: task.spec,
-                        args: &task.args,
-                    })
-                }) =>
-            {
-                self.start_scatter(task, &[])
-            }
+            _ if task.call().reads_undeclared_keys() => self.start_across(task, KeyRegions::new()),
             Regions::One(region) => self.start_in(region, task),
-            Regions::Many(regions) => self.start_scatter(task, &regions),
+            Regions::Many(regions) => self.start_across(task, regions),
         }
+    }
+
+    /// Starts a command of several regions: as one step where that is possible, and otherwise key by key.
+    fn start_across(self: &Arc<Self>, task: Task, regions: KeyRegions) -> Started {
+        let this = self.clone();
+        self.start_step(task, ClientMode::Standalone, move |task| {
+            this.start_scatter(task, &regions)
+        })
     }
 
     /// Runs a command to its end.
@@ -68,13 +64,18 @@ impl Coordinator {
     /// Runs a command to its end; the elements of a long reply may stay at another node.
     pub(super) async fn run_streamed(self: &Arc<Self>, task: Task) -> Finished {
         let began = Instant::now();
-        let finished = match self.start(task) {
+        let finished = self.finish(self.start(task)).await;
+        self.note(began.elapsed(), &finished.reply);
+        finished
+    }
+
+    /// Waits for the end of a command that was started.
+    pub async fn finish(&self, started: Started) -> Finished {
+        match started {
             Started::Done(finished) => finished,
             Started::Committed(finished, ticket) => self.committed(finished, ticket).await,
             Started::Later(later) | Started::Replicating(later) => later.await,
-        };
-        self.note(began.elapsed(), &finished.reply);
-        finished
+        }
     }
 
     /// Gives the throttle the latency of a client's command, unless the command failed.

@@ -132,13 +132,20 @@ impl Server {
                         ClientMode::Cluster => ScanScope::OwnSlots,
                     };
                     let wrote = wrote.clone();
-                    let sweeping =
-                        async move { coordinator.sweep_in(scope, asked, task, wrote).await };
-                    Started::Later(if writes {
-                        host.detached(sweeping)
+                    let sweep = move |task| {
+                        let sweeping =
+                            async move { coordinator.sweep_in(scope, asked, task, wrote).await };
+                        Started::Later(if writes {
+                            host.detached(sweeping)
+                        } else {
+                            Box::pin(sweeping)
+                        })
+                    };
+                    if spec.in_draft.is_some() {
+                        node.coordinator.start_step(task, session.mode, sweep)
                     } else {
-                        Box::pin(sweeping)
-                    })
+                        sweep(task)
+                    }
                 }
                 Err(error) => done(error.into_reply()),
             },

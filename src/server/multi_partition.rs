@@ -1,9 +1,8 @@
 //! Multi-partition scripts.
 //!
-//! A script that uses keys of several regions runs on its client's node. Its commands run
+//! A script that no single draft suffices for runs on its client's node. Its commands run
 //! separately, like those of a multi-partition transaction: in order and each exact, but neither
-//! isolated nor atomic as a whole. On a single node, no other work interleaves on the script's
-//! thread.
+//! isolated nor atomic as a whole.
 //!
 //! Half of such a script is worse than none. So its writes are idempotent ([`crate::replication::write::idempotency`]), it waits for replicas
 //! once it has written, and another node finishes it if this one ends ([`crate::replication::scripts::failover`]).

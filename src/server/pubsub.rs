@@ -219,6 +219,20 @@ impl Audience for PubSub {
         }
     }
 
+    fn count(&self, News { shard, channel, .. }: &News) -> usize {
+        let register = self.register.read();
+        if *shard {
+            return register.shards.get(channel).map_or(0, BTreeMap::len);
+        }
+        let patterns = register.patterns.iter();
+        let fitting = patterns
+            .filter_map(|(pattern, inboxes)| glob::matches(pattern, channel).then_some(inboxes));
+        fitting
+            .chain(register.channels.get(channel))
+            .map(BTreeMap::len)
+            .sum()
+    }
+
     fn hear(&self, news: &News) -> usize {
         let register = self.register.read();
         if register.clients.is_empty() {

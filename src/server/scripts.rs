@@ -1,4 +1,6 @@
-//! Running a script for a client. Where all its keys lie in one region it goes to their coordinator as one command; that is
+//! Running a script for a client. On a node that has all keys it is one step.
+//!
+//! In a cluster, where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
 //! One that uses several regions runs here, and each of its commands by itself: see [`super::multi_partition`]. A script that turns out
@@ -18,7 +20,7 @@ use crate::commands::{Call, Session, Spec};
 use crate::lua::{self, Called, Overseer, ScriptHost};
 use crate::node::Node;
 use crate::replication::scripts::running;
-use crate::replication::scripts::script::{self, ResolvedScript, wants_more};
+use crate::replication::scripts::script::{self, ResolvedScript, needs_more, wants_more};
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -91,8 +93,7 @@ impl Server {
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
-    /// The command that runs a script inside a transaction; `None` if the script declares no keys,
-    /// is refused, or is unknown.
+    /// The command that runs a script inside a transaction; `None` if the script is refused or unknown.
     pub(super) async fn held_script(
         self: &Arc<Self>,
         node: &Arc<Node>,
@@ -114,11 +115,9 @@ impl Server {
             called,
             quorum: session.quorum,
         };
-        let place = calling
-            .keys()
-            .first()
-            .filter(|_| calling.refusal(session).is_none())?;
-        Some(calling.task(session, place).args)
+        let place = calling.keys().first().cloned().unwrap_or_default();
+        let may_run = calling.refusal(session).is_none();
+        may_run.then(|| calling.task(session, &place).args)
     }
 }
 
@@ -147,13 +146,7 @@ impl Calling {
 
     async fn run(self, session: Session) -> Finished {
         let node = self.node.clone();
-        match self.start(&session) {
-            Started::Done(finished) => finished,
-            Started::Committed(finished, ticket) => {
-                node.coordinator.committed(finished, ticket).await
-            }
-            Started::Later(later) | Started::Replicating(later) => later.await,
-        }
+        node.coordinator.finish(self.start(&session)).await
     }
 
     fn start(self, session: &Session) -> Started {
@@ -164,6 +157,9 @@ impl Calling {
             return Started::Done(
                 Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into(),
             );
+        }
+        if self.node.coordinator.takes_steps(self.quorum) {
+            return self.start_step(session);
         }
         let place = match self.keys() {
             [] => match self.first_key(session) {
@@ -224,7 +220,7 @@ impl Calling {
         coordinator
             .scripts
             .running
-            .begin(&coordinator.env, name, given, function.is_some(), None)
+            .begin(&coordinator.env, name, given, function.is_some())
     }
 
     /// The task that runs the script in the region of the key `place`.
@@ -241,10 +237,25 @@ impl Calling {
         )
     }
 
+    /// Starts the script as one step over any keys.
+    fn start_step(self, session: &Session) -> Started {
+        let task = self.task(session, &Bytes::new());
+        let started = self
+            .node
+            .coordinator
+            .start_step(task, session.mode, needs_more);
+        self.unless_it_wants_more(session, started)
+    }
+
     /// Starts the script in the region of the key `place`.
     fn start_held(self, session: &Session, place: &Bytes) -> Started {
-        let coordinator = self.node.coordinator.clone();
-        match coordinator.start(self.task(session, place)) {
+        let started = self.node.coordinator.start(self.task(session, place));
+        self.unless_it_wants_more(session, started)
+    }
+
+    /// Runs the script again, command by command, if its draft turns out not to suffice.
+    fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
+        match started {
             Started::Done(finished) if wants_more(&finished) => {
                 self.start_multi_partition(session.clone())
             }
@@ -253,13 +264,10 @@ impl Calling {
                 Started::Later(Box::pin(async move {
                     match later.await {
                         finished if wants_more(&finished) => {
-                            match self.start_multi_partition(session) {
-                                Started::Later(later) | Started::Replicating(later) => later.await,
-                                Started::Committed(finished, ticket) => {
-                                    coordinator.committed(finished, ticket).await
-                                }
-                                Started::Done(finished) => finished,
-                            }
+                            let node = self.node.clone();
+                            node.coordinator
+                                .finish(self.start_multi_partition(session))
+                                .await
                         }
                         finished => finished,
                     }

@@ -32,6 +32,7 @@ mod limits;
 mod links;
 mod memory;
 mod moving;
+mod one_step;
 mod operate;
 mod order;
 #[allow(dead_code, reason = "shared with other tests")]

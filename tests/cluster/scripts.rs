@@ -421,7 +421,6 @@ fn monitors_are_shown_what_a_script_has_had_done() {
     let mut asking = cluster.nodes[0].wire();
     assert_eq!(watching.say("MONITOR"), "OK".into());
     asking.call(&["EVAL", "redis.call('SET', KEYS[1], 'v')", "1", "k1"]);
-    // The keys of this one lie in several partitions: it begins in one, and again when it turns out that that is not enough.
     asking.call(&[
         "EVAL",
         "for n = 1, 9 do redis.call('SET', 'k' .. n, 'v') end",

@@ -51,6 +51,23 @@ fn a_transaction_sent_to_any_node_is_done_as_one() {
 }
 
 #[test]
+fn a_transaction_within_a_slot_stays_isolated_when_it_copies() {
+    let cluster = Cluster::of(3, &[]);
+    let lines = ["MULTI", "INCR {t}a", "COPY {t}a {t}b REPLACE", "GET {t}b", "EXEC"];
+    let requests = &lines.map(|line| request(&line.split(' ').collect::<Vec<_>>()));
+    scope(|threads| {
+        for mut wire in cluster.nodes.iter().map(|node| node.wire()) {
+            threads.spawn(move || {
+                for _ in 0..50 {
+                    let done = wire.pipeline(requests).pop().unwrap();
+                    assert_eq!(done.items()[0].int().to_string(), done.items()[2].text());
+                }
+            });
+        }
+    });
+}
+
+#[test]
 fn a_watched_key_that_changed_through_another_node_stops_the_transaction() {
     let cluster = Cluster::of(3, &[]);
     for (at, node) in cluster.nodes.iter().enumerate() {

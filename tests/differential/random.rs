@@ -331,6 +331,52 @@ fn random_commands_are_answered_by_the_program_as_redis_does() {
 }
 
 #[test]
+#[ignore = "needs redis-server"]
+fn random_commands_are_answered_by_a_cluster_as_redis_does() {
+    let (redis, ours) = (Server::redis(), Server::our_cluster());
+    for seed in 0..seeds() {
+        let protocol = [Protocol::Resp2, Protocol::Resp3][seed as usize % 2];
+        play(
+            seed,
+            &mut redis.connect(protocol),
+            &mut ours[0].connect(protocol),
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn random_transactions_are_answered_by_the_program_as_redis_does() {
+    let servers = [Server::redis(), Server::ours()];
+    for seed in 0..seeds() {
+        let protocol = [Protocol::Resp2, Protocol::Resp3][seed as usize % 2];
+        let mut both = servers.each_ref().map(|server| server.connect(protocol));
+        let mut rng = Rng::new(seed);
+        let mut lines = vec!["FLUSHALL".to_owned()];
+        lines.extend((0..COMMANDS).map(|_| draw(&mut rng)));
+        // A call that Redis does not even queue would discard the whole transaction.
+        both[0].call(&["MULTI".into()]);
+        lines.retain(|line| both[0].call(&script::words(line)) == "+QUEUED\r\n");
+        both[0].call(&["DISCARD".into()]);
+        let calls: Vec<_> = lines.iter().map(|line| script::words(line)).collect();
+        let length = 2 + rng.below(40) as usize;
+        let [expected, answers] = both.each_mut().map(|server| {
+            let replies = calls
+                .chunks(length)
+                .flat_map(|some| server.transaction(some));
+            replies.collect::<Vec<_>>()
+        });
+        for (at, (expected, answer)) in expected.iter().zip(&answers).enumerate() {
+            assert!(
+                agree(&calls[at], Some(expected), Some(answer)),
+                "seed {seed}, {length} at a time:\n{}\n    Redis: {expected:?}\n    ours: {answer:?}",
+                lines[..=at].join("\n")
+            );
+        }
+    }
+}
+
+#[test]
 fn every_command_that_draws_on_rows_is_among_the_templates() {
     for spec in redynamo::commands::all()
         .filter(|spec| matches!(spec.run, Handler::Write(_)) && spec.container.is_empty())

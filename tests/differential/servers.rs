@@ -73,9 +73,35 @@ impl Server {
         server
     }
 
+    /// A cluster of two nodes, in which commands across slots run key by key.
+    pub fn our_cluster() -> [Server; 2] {
+        let peer_port = free_port();
+        let first = Server::ours_at(peer_port, &["--node-name", "first"]);
+        let second = Server::ours_with(&[
+            "--node-name",
+            "second",
+            "--join",
+            &format!("127.0.0.1:{peer_port}"),
+        ]);
+        for server in [&first, &second] {
+            let wait = program()
+                .args(["wait", "--port", &server.port.to_string()])
+                .output();
+            assert!(
+                wait.as_ref().is_ok_and(|wait| wait.status.success()),
+                "{wait:?}"
+            );
+        }
+        [first, second]
+    }
+
     /// Starts this program with additional settings.
     pub fn ours_with(words: &[&str]) -> Server {
-        let peer_port = free_port().to_string();
+        Server::ours_at(free_port(), words)
+    }
+
+    fn ours_at(peer_port: u16, words: &[&str]) -> Server {
+        let peer_port = peer_port.to_string();
         Server::start(
             program()
                 .args([

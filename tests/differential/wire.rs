@@ -65,6 +65,17 @@ impl Connection {
         Ok(reply.freeze())
     }
 
+    /// Runs commands as a transaction, and returns their replies.
+    pub fn transaction(&mut self, calls: &[Vec<Bytes>]) -> Vec<Bytes> {
+        self.call(&["MULTI".into()]);
+        self.pipeline(calls);
+        self.send(&["EXEC".into()]).unwrap();
+        let mut line = String::new();
+        self.stream.read_line(&mut line).unwrap();
+        assert_eq!(line, format!("*{}\r\n", calls.len()), "{calls:?}");
+        calls.iter().map(|_| self.read_reply().unwrap()).collect()
+    }
+
     /// Appends one whole reply.
     fn read_frame(&mut self, out: &mut BytesMut) -> std::io::Result<()> {
         let mut line = Vec::new();

@@ -57,7 +57,12 @@ async fn execute<const N: usize>(
             .map(|word| Bytes::copy_from_slice(word.as_bytes()))
             .collect()
     });
-    let task = transaction::task(Db(0), quorum, &[], commands.iter());
+    let task = transaction::task(
+        Db(0),
+        quorum,
+        &[],
+        commands.iter().map(|args| (Db(0), args)),
+    );
     let (tell, told) = oneshot::channel();
     env.spawn(Box::pin(async move {
         let _ = tell.send(node.coordinator.run(task).await.reply);

@@ -70,6 +70,29 @@ fn who_pushes_finds_nothing_left_of_what_somebody_waited_for() {
     });
 }
 
+/// The pop of such a move must not wait for the end of its own turn.
+#[test]
+fn a_client_that_waits_to_move_across_slots_holds_up_no_push() {
+    simulate(async {
+        let world = started(config(3, 3, 16), 2).await;
+        let partition = |key: &[u8]| world.config.partitions.of_key(key);
+        assert_ne!(partition(b"a"), partition(b"b"));
+        let push = async {
+            sleep(Duration::from_millis(200)).await;
+            let began = Instant::now();
+            send(&world, 0, "LPUSH a job").await;
+            began.elapsed()
+        };
+        let (moved, took) = tokio::join!(send(&world, 1, "BRPOPLPUSH a b 9"), push);
+        assert_eq!(moved, Reply::bulk("job"));
+        assert!(
+            took < Duration::from_millis(200),
+            "{took:?} of simulated time"
+        );
+        world.end();
+    });
+}
+
 /// Its turn is lost with the node; it takes a place at the next one.
 #[test]
 fn who_waits_outlives_the_coordinator() {

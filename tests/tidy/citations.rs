@@ -54,7 +54,7 @@ fn planted_citations_are_found() {
         ("// Rule 6 (amnesia) and promise 3 (no lost writes).", 0),
         ("/// By rule\n/// 2 (range\n/// tombstones).", 0),
         ("// As a rule there are 3.", 0),
-        ("// By rule 99 (amnesia).", 1),
+        ("// By rule 16 (amnesia).", 1),
         ("// By rule 7 (amnesia).", 1),
         ("// By promise 6 (amnesia).", 1),
         ("// Without a name (rule 6).", 1),

@@ -16,6 +16,13 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
+    /// Whether it reads keys that its arguments do not name.
+    pub fn reads_undeclared_keys(&self) -> bool {
+        self.spec
+            .reads_undeclared_keys
+            .is_some_and(|reads| reads(self))
+    }
+
     /// Argument `at`; empty if there is none, which a checked arity rules out.
     pub fn arg(&self, at: usize) -> &'a Bytes {
         static EMPTY: Bytes = Bytes::new();

@@ -66,7 +66,7 @@ pub enum InScript {
     Echoes,
     /// It returns the time, which stands still in a single-partition script.
     Time,
-    /// It selects a database; a single-partition script goes on only in its own.
+    /// It selects a database; a script over a draft goes on if the draft reaches that.
     Selects,
 }
 

@@ -23,8 +23,8 @@ pub enum Events {
     Edits(&'static str),
     /// Like `Edits`, with names that depend on the call, the change and the time.
     Computed(fn(&Call, &Became, u64) -> EventNames),
-    /// `rename_from` and `rename_to`.
-    Renames,
+    /// It moves a key: the events of the source, and of the target.
+    Moves(&'static str, &'static str),
     /// `expire` or `persist`.
     Expiry,
     /// It is a step of another command, whose coordinator sends the events.

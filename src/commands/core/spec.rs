@@ -63,6 +63,8 @@ pub struct Spec {
     /// Whether, as it was called, it looks at keys that its arguments do not name (SORT with patterns): then it is run by
     /// steps, never over the rows of one partition. None for nearly all, which never do.
     pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
+    /// How a command with a [`Handler::Cluster`] runs over a draft that has its keys.
+    pub in_draft: Option<fn(&Call, &mut Draft) -> Answer>,
     /// Whether it asks about keys without using them: OBJECT IDLETIME takes no notice of it.
     pub only_looks: bool,
     /// What it touches beside its keys and the connection's database.
@@ -468,6 +470,7 @@ impl Spec {
             internal: false,
             waits: None,
             reads_undeclared_keys: None,
+            in_draft: None,
             only_looks: false,
             reach: Reach::None,
             events: None,
@@ -568,6 +571,17 @@ impl Spec {
     pub const fn reads_undeclared_keys(mut self, reads_undeclared_keys: fn(&Call) -> bool) -> Spec {
         self.reads_undeclared_keys = Some(reads_undeclared_keys);
         self
+    }
+
+    /// Says how it runs over a draft, where its own handler only parses.
+    pub const fn in_draft(mut self, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+        self.in_draft = Some(run);
+        self
+    }
+
+    /// How it runs as a part of one step: in a transaction, in a script, or on a node that has all keys.
+    pub fn in_step(&self) -> Handler {
+        self.in_draft.map_or(self.run, Handler::Write)
     }
 
     /// Marks it as one that asks about keys without using them.

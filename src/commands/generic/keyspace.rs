@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::base::id::Db;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::commands::core::call::{Call, int};
-use crate::commands::core::errors::{CommandError, DB_OUT_OF_RANGE, SAME_OBJECT, SYNTAX};
+use crate::commands::core::errors::{CommandError, SYNTAX};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
 
@@ -14,59 +13,8 @@ pub(super) type Asks = fn(&Call, &Session) -> Result<ClusterCall, CommandError>;
 
 type Asked = Result<ClusterCall, CommandError>;
 
-pub(super) fn copy(call: &Call, session: &Session) -> Asked {
-    let (source, destination) = (call.arg(1).clone(), call.arg(2).clone());
-    let mut db = session.db;
-    let mut replace = false;
-    let mut rest = call.cursor(3);
-    while let Some(word) = rest.next_arg() {
-        if word.eq_ignore_ascii_case(b"REPLACE") {
-            replace = true;
-        } else if word.eq_ignore_ascii_case(b"DB") {
-            db = database(rest.expect()?)?;
-        } else {
-            return Err(SYNTAX.into());
-        }
-    }
-    if session.mode == ClientMode::Cluster && db != session.db {
-        return Err("ERR Copying to another database is not allowed in cluster mode".into());
-    }
-    if db == session.db && source == destination {
-        return Err(SAME_OBJECT.into());
-    }
-    Ok(ClusterCall::CopyTo {
-        source,
-        destination,
-        db,
-        replace,
-    })
-}
-
-pub(super) fn move_key(call: &Call, session: &Session) -> Asked {
-    // No client of a cluster can ask for what is in another database.
-    if session.mode == ClientMode::Cluster {
-        return Err("ERR MOVE is not allowed in cluster mode".into());
-    }
-    let db = database(call.arg(2))?;
-    if db == session.db {
-        return Err(SAME_OBJECT.into());
-    }
-    Ok(ClusterCall::Move {
-        key: call.arg(1).clone(),
-        db,
-    })
-}
-
-/// A database by its number. The server checks that it exists.
-fn database(arg: &Bytes) -> Result<Db, CommandError> {
-    let number = ranged(arg, i32::MIN.into(), i32::MAX.into())?;
-    u8::try_from(number)
-        .map(Db)
-        .map_err(|_| DB_OUT_OF_RANGE.into())
-}
-
 /// An integer within bounds, with Redis' words for one that is not.
-fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandError> {
+pub(super) fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandError> {
     let number = int(arg)?;
     if (least..=most).contains(&number) {
         return Ok(number);

@@ -1,5 +1,6 @@
 //! The generic family: what can be done with a key whatever it holds, and what concerns all keys at once.
 
+mod copy;
 mod expire;
 mod keyspace;
 pub(super) mod object;
@@ -119,7 +120,7 @@ pub const TABLE: &[Spec] = &[
         .arity(3)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "update"]])
-        .events(Events::Renames)
+        .events(Events::Moves("rename_from", "rename_to"))
         .steps(Steps::Rename),
     write("RENAMENX", "key newkey", renamenx)
         .doc("Gives what a key holds another name unless that is taken.", "1.0.0", "O(1)")
@@ -127,9 +128,11 @@ pub const TABLE: &[Spec] = &[
         .flags(FAST)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]])
-        .events(Events::Renames)
+        .events(Events::Moves("rename_from", "rename_to"))
         .steps(Steps::RenameIfAbsent),
-    cluster("COPY", "source destination [DB destination-db] [REPLACE]", keyspace::copy)
+    cluster("COPY", "source destination [DB destination-db] [REPLACE]", copy::parse_copy)
+        .in_draft(copy::copy)
+        .events(Events::Writes("copy_to"))
         .reach(Reach::DatabasesFrom(3))
         .doc(
             "Copies what a key holds to another name or database.",
@@ -140,7 +143,9 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::WRITE.and(Flags::DENYOOM))
         .keys(TWO_KEYS)
         .access(&[&["RO", "access"], &["OW", "update"]]),
-    cluster("MOVE", "key db", keyspace::move_key)
+    cluster("MOVE", "key db", copy::parse_move)
+        .in_draft(copy::move_key)
+        .events(Events::Moves("move_from", "move_to"))
         .reach(Reach::DatabasesFrom(2))
         .doc("Moves a key to another database unless it has one of that name.", "1.0.0", "O(1)")
         .arity(3)

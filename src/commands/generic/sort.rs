@@ -1,20 +1,21 @@
 //! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or by what other keys say of them.
 //!
-//! Without patterns, the command runs over the key's rows. Patterns name other keys, which may lie
-//! in any partition: the coordinator then fetches their values (`replication/multi_key/sort.rs`)
-//! and passes them to the functions here.
+//! Patterns name other keys, which may lie in any partition. Where those are not all at hand, the coordinator fetches their
+//! values (`replication/multi_key/sort.rs`) and passes them to the methods of [`Sort`].
 
 use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::base::kind::Kind;
+use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::elements::member_of;
 use crate::commands::list;
 use crate::commands::zset::RankWindow;
+use crate::model::name::name_of;
 use crate::model::{Draft, Fault, Look, View};
 use crate::resp::Reply;
 
@@ -251,7 +252,7 @@ fn number(text: &[u8]) -> Option<f64> {
 }
 
 /// The elements of a key in the order in which it has them.
-pub fn elements_of(
+fn elements_of(
     look: &mut impl Look,
     key: &[u8],
 ) -> Result<(Option<Kind>, Vec<Bytes>), CommandError> {
@@ -273,13 +274,6 @@ pub fn elements_of(
         ));
     }
     let mut elements = Vec::new();
-    if kind == Kind::Zset {
-        let members = RankWindow::end(false, u64::MAX).read(look, key, held)?;
-        return Ok((
-            Some(kind),
-            members.into_iter().map(|scored| scored.member).collect(),
-        ));
-    }
     look.each(key, held, |element| {
         elements.push(if kind == Kind::List {
             element.text(now)
@@ -314,22 +308,52 @@ pub(super) fn reads_undeclared_keys(call: &Call) -> bool {
     Sort::parse(call).is_ok_and(|sort| sort.reads_undeclared_keys())
 }
 
+/// What a pattern names for an element. A key of another type counts as absent.
+fn look_up(view: &mut View, pattern: &Pattern, element: &[u8]) -> Result<Option<Bytes>, Fault> {
+    let named = pattern.key_of(element);
+    let Some((key, field)) = named.filter(|(key, _)| key.len() <= MAX_KEY_BYTES) else {
+        return Ok(None);
+    };
+    let (holds, now) = (view.holds(&key)?, view.now());
+    match (holds.kind(), holds.part(Kind::Hash), field) {
+        (Some(Kind::Text), _, None) => view.text(&key),
+        (Some(Kind::Hash), Some(held), Some(field)) => {
+            let found = view.element(&key, held, &name_of(&field))?;
+            Ok(found.map(|found| found.text(now)))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// What is shown of the sorted elements of `key`.
+fn sorted(sort: &Sort, view: &mut View, key: &[u8]) -> Result<Vec<Option<Bytes>>, CommandError> {
+    let (kind, elements) = elements_of(view, key)?;
+    let weights = sort.weighed_by().map(|by| {
+        let weights = elements.iter().map(|element| look_up(view, by, element));
+        weights.collect::<Result<Vec<_>, _>>()
+    });
+    let elements = sort.arrange(kind, elements, weights.transpose()?)?;
+    let mut found = Vec::new();
+    for element in &elements {
+        for get in sort
+            .gets
+            .iter()
+            .filter(|get| matches!(get, Pattern::Key { .. }))
+        {
+            found.push(look_up(view, get, element)?);
+        }
+    }
+    Ok(sort.show(&elements, found))
+}
+
 pub(super) fn sort_ro(call: &Call, view: &mut View) -> Answer {
-    let sort = Sort::parse(call)?;
-    let (kind, elements) = elements_of(view, call.arg(1))?;
-    let elements = sort.arrange(kind, elements, None)?;
-    Ok(Reply::array(
-        sort.show(&elements, None)
-            .into_iter()
-            .map(Reply::bulk_or_nil),
-    ))
+    let shown = sorted(&Sort::parse(call)?, view, call.arg(1))?;
+    Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)))
 }
 
 pub(super) fn sort(call: &Call, draft: &mut Draft) -> Answer {
     let sort = Sort::parse(call)?;
-    let (kind, elements) = elements_of(draft, call.arg(1))?;
-    let elements = sort.arrange(kind, elements, None)?;
-    let shown = sort.show(&elements, None);
+    let shown = draft.read(|view| sorted(&sort, view, call.arg(1)))?;
     let Some(target) = &sort.store else {
         return Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)));
     };

@@ -152,7 +152,7 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
     let Some((left, right)) = neighbours(draft, key, held, pivot, before)? else {
         return Ok(Reply::Int(-1));
     };
-    let position = Position::between(left.as_ref(), right.as_ref(), draft.next_dot());
+    let position = Position::between(left.as_ref(), right.as_ref(), draft.next_dot(key)?);
     draft.put_element(
         key,
         Kind::List,

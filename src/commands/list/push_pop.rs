@@ -47,7 +47,7 @@ pub fn push(draft: &mut Draft, key: &[u8], end: End, elements: &[Bytes]) -> Resu
             End::Left => (None, outermost.as_ref()),
             End::Right => (outermost.as_ref(), None),
         };
-        let position = Position::between(left, right, draft.next_dot());
+        let position = Position::between(left, right, draft.next_dot(key)?);
         draft.put_element(
             key,
             Kind::List,

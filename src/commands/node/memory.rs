@@ -218,7 +218,7 @@ mod tests {
             Ok((Vec::new(), None))
         }
 
-        fn clock(&self) -> Clock {
+        fn clock(&self, _: &[u8]) -> Clock {
             Clock::new()
         }
     }

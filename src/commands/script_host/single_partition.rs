@@ -1,16 +1,17 @@
-//! Single-partition scripts.
+//! Scripts over a draft.
 //!
-//! A script over a draft: all its keys lie in one region, which is held while it runs. So it sees its own writes, nobody
-//! sees half of it, and what it did is one delta. An error in the middle leaves what was written before, as in Redis.
+//! The regions of the draft are held while the script runs. So it sees its own writes, nobody sees half of it, and what it did
+//! is committed as one. An error in the middle leaves what was written before, as in Redis.
 //!
-//! A script may use undeclared keys of the same region. A key of another region aborts it without
-//! effect, and the server runs it again as a multi-partition script.
+//! A script may use any key that the draft covers, declared or not. Another key, or a command that does not run over rows,
+//! aborts it without effect, and the server runs it again command by command.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::base::id::Db;
+use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::commands::core::handling::InScript;
 use crate::commands::core::outcome::Obstacle;
@@ -29,7 +30,9 @@ pub struct Around<'a> {
     pub caller: Option<Caller<'a>>,
     /// Decides when the script must stop.
     pub overseer: Arc<dyn Overseer>,
-    /// Called after each command, while the draft can still tell that command's changes apart.
+    /// Called after each command, also after one that failed or used no rows.
+    pub ran: &'a mut dyn FnMut(&Call, &Draft),
+    /// Called after each command that succeeded over rows, while the draft can still tell that command's changes apart.
     pub note: &'a mut dyn FnMut(&Call, &Draft),
     /// Told of each message that it publishes; answers how many hear it.
     pub publish: &'a mut dyn FnMut(News) -> usize,
@@ -38,7 +41,7 @@ pub struct Around<'a> {
 /// Why a script could not go on here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
-    /// It wants what is not in this region.
+    /// It needs what the draft does not reach.
     Elsewhere,
     /// It needs more memory than is free.
     Outgrown,
@@ -66,6 +69,11 @@ pub struct What<'a> {
 /// # Errors
 /// [`Obstacle::OtherRegion`], faults, and that it was ended: then nothing of the draft may be kept.
 pub fn run(what: &What, draft: &mut Draft, around: Around) -> Answer {
+    // A script's `SELECT` ends with the script.
+    draft.in_database(draft.db(), |draft| run_selecting(what, draft, around))
+}
+
+fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
     let (
         overseer,
         What {
@@ -118,15 +126,9 @@ impl SinglePartitionRun<'_, '_, '_> {
     }
 
     fn covers(&self, call: &Call) -> bool {
-        if call
-            .spec
-            .reads_undeclared_keys
-            .is_some_and(|reads_undeclared_keys| reads_undeclared_keys(call))
-        {
-            return false;
-        }
-        let mut keys = call.keys().peekable();
-        keys.peek().is_some() && keys.all(|key| self.draft.covers(key))
+        let covers = |key: &Bytes| key.len() <= MAX_KEY_BYTES && self.draft.covers(key);
+        let names_its_keys = || !call.reads_undeclared_keys() && call.keys().next().is_some();
+        (self.draft.covers_all() || names_its_keys()) && call.keys().all(covers)
     }
 
     /// What needs no rows, and no more of the node than is known here.
@@ -152,7 +154,7 @@ impl SinglePartitionRun<'_, '_, '_> {
             }
             InScript::Selects => {
                 let chosen = parse_i64(call.arg(1)).and_then(|db| u8::try_from(db).ok());
-                (chosen.map(Db) == Some(self.draft.db())).then(Reply::ok)
+                self.draft.select(Db(chosen?)).then(Reply::ok)
             }
             InScript::Runs | InScript::RefusesBlock => None,
         }
@@ -173,30 +175,38 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
         {
             return Called::Answered(refused);
         }
-        let answer = match spec.run {
+        let answer = match spec.in_step() {
             Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
             Handler::Write(write) if self.covers(&call) => {
                 self.draft.save();
                 write(&call, self.draft)
             }
             _ => match self.plain(&call) {
-                Some(reply) => return Called::Answered(reply),
+                Some(reply) => {
+                    (self.around.ran)(&call, self.draft);
+                    return Called::Answered(reply);
+                }
                 None => return self.ended(End::Elsewhere),
             },
         };
-        match answer {
+        let reply = match answer {
             Ok(reply) => {
                 (self.around.note)(&call, self.draft);
-                Called::Answered(reply)
+                reply
             }
-            Err(CommandError::Fault(fault)) => self.ended(End::Fault(fault)),
+            Err(CommandError::Fault(fault)) => return self.ended(End::Fault(fault)),
+            Err(CommandError::Hindered(Obstacle::OtherRegion, _)) => {
+                return self.ended(End::Elsewhere);
+            }
             Err(refused) => {
-                if let Handler::Write(_) = spec.run {
+                if let Handler::Write(_) = spec.in_step() {
                     self.draft.go_back();
                 }
-                Called::Answered(refused.into_reply())
+                refused.into_reply()
             }
-        }
+        };
+        (self.around.ran)(&call, self.draft);
+        Called::Answered(reply)
     }
 
     fn note_outgrown(&mut self) {

@@ -34,8 +34,6 @@ pub const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 /// What a draft has made of a key's collections.
 #[derive(Clone)]
 pub(super) struct Collections {
-    /// The key's head row.
-    pub head: Bytes,
     /// Rows that were there before the draft are there no more.
     cleared: bool,
     /// What there is now, of all kinds.
@@ -85,8 +83,7 @@ impl Draft<'_> {
         // A place takes bytes in the row, so it is kept only where readers see it.
         let is_ordered = matches!(kind, Kind::Hash | Kind::Set) && {
             let head_at = self.locate(key)?;
-            let touched = self.touch(head_at);
-            part_of(&mut self.touched[touched].parts, kind).count <= order::MOST
+            part_of(&mut self.touch(head_at).parts, kind).count <= order::MOST
         };
         self.change(key, kind.tag(), name, |edit| {
             let new = edit.visible().is_none();
@@ -202,21 +199,30 @@ impl Draft<'_> {
         })
     }
 
-    /// Moves all that is to be seen of `key` to another name of the same region, in place of all that is there.
+    /// Moves all that is to be seen of `key` to another name, in place of all that is there.
     pub fn rename(&mut self, key: &[u8], new: &[u8]) -> Result<(), Fault> {
+        self.copy(key, (self.db(), new))?;
+        self.remove(key).map(drop)
+    }
+
+    /// Copies all that is to be seen of `key` to another key, in place of all that is there.
+    pub fn copy(&mut self, key: &[u8], (db, new): (Db, &[u8])) -> Result<(), Fault> {
         let (holds, image) = (self.holds(key)?, self.image(key)?);
-        self.remove(new)?;
-        if let Some(image) = &image {
-            self.put_image(new, image)?;
-        }
-        self.end_at(new, holds.text, holds.ends)?;
+        self.in_database(db, |draft| {
+            draft.clear_parts(new)?;
+            draft.sweep_head(new)?;
+            if let Some(image) = &image {
+                draft.put_image(new, image)?;
+            }
+            draft.end_at(new, holds.text, holds.ends)
+        })?;
         let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
         while let Some(first) = from {
-            let (exported_elements, next) = self.exported_elements(key, &first)?;
-            self.put_exported_elements(new, exported_elements)?;
+            let (elements, next) = self.exported_elements(key, &first)?;
+            self.in_database(db, |draft| draft.put_exported_elements(new, elements))?;
             from = next;
         }
-        self.remove(key).map(drop)
+        Ok(())
     }
 
     /// Writes rows of a collection that were taken elsewhere; the key may hold other things as well.
@@ -255,7 +261,7 @@ impl Draft<'_> {
         context: &Context,
         put: Option<(Bytes, Deadline)>,
     ) -> Result<(), Fault> {
-        self.check_born(context)?;
+        self.check_born(key, context)?;
         self.change(key, kind.tag(), name, |edit| match put {
             Some((data, deadline)) => edit.put_with_context(data, deadline, context),
             None => edit.remove_with_context(context),
@@ -406,7 +412,7 @@ impl Draft<'_> {
         change: impl FnOnce(&mut Edit) -> T,
     ) -> Result<T, Fault> {
         self.looked = true;
-        let touched = self.touch(head_at);
+        self.touch(head_at);
         self.rows[head_at].more = true;
         let ends = expiry::of_whole(self.rows[head_at].cell.versions());
         let past = ends.ms().filter(|ms| *ms < self.now());
@@ -418,55 +424,50 @@ impl Draft<'_> {
             None => edit.key_ends = ends,
         }
         let changed = change(&mut edit);
-        let Row {
-            key: row,
-            cell: after,
-            ..
-        } = &self.rows[at];
-        if let Some((kind, (_, name))) = tag.kind().zip(RowKey::split(row)) {
-            move_row(
-                part_of(&mut self.touched[touched].parts, kind),
-                tag,
-                name,
-                &before,
-                after,
-            );
+        if let Ok([head, row]) = self.rows.get_disjoint_mut([head_at, at])
+            && let Some(collections) = &mut head.collections
+            && let Some((kind, (_, name))) = tag.kind().zip(RowKey::split(&row.key))
+        {
+            let part = part_of(&mut collections.parts, kind);
+            move_row(part, tag, name, &before, &row.cell);
         }
         Ok(changed)
     }
 
-    /// The place of a key among those touched, whose head row is at `head_at`.
-    fn touch(&mut self, head_at: usize) -> usize {
-        let head = &self.rows[head_at];
-        if let Some(at) = self
-            .touched
-            .iter()
-            .position(|touched| touched.head == head.key)
-        {
-            return at;
-        }
-        let parts = head
-            .before
-            .summary()
-            .map(|summary| summary.parts.clone())
-            .unwrap_or_default();
-        self.touched.push(Collections {
-            head: head.key.clone(),
-            cleared: false,
-            parts,
-        });
-        self.touched.len() - 1
+    /// The collections of the key whose head row is at `head_at`, which are about to change.
+    fn touch(&mut self, head_at: usize) -> &mut Collections {
+        self.keep(head_at);
+        let head = &mut self.rows[head_at];
+        head.collections.get_or_insert_with(|| {
+            let stored = head.before.summary().map(|summary| summary.parts.clone());
+            Box::new(Collections {
+                cleared: false,
+                parts: stored.unwrap_or_default(),
+            })
+        })
     }
 
-    /// Whether the draft has cleared the key of this row, which is no head row.
-    pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
-        let of = |head: &Bytes| {
-            head.split_last()
-                .is_some_and(|(_, key)| row.starts_with(key) && row != &head[..])
+    /// The collections of the key of `row`, if the draft has changed them.
+    pub(super) fn collections_of(&self, row: &[u8]) -> Option<&Collections> {
+        let head = if self.places.is_empty() {
+            let is_head = |head: &&Row| head.collections.is_some() && RowKey::is_of(row, &head.key);
+            self.rows.iter().find(is_head)?
+        } else {
+            &self.rows[self.place_of(&RowKey::head_of(row)?)?]
         };
-        self.touched
-            .iter()
-            .any(|touched| touched.cleared && of(&touched.head))
+        head.collections.as_deref()
+    }
+
+    /// The head rows of the keys whose collections the draft has changed.
+    pub fn changed_collections(&self) -> impl Iterator<Item = &Bytes> {
+        let heads = self.rows.iter().filter(|row| row.collections.is_some());
+        heads.map(|head| &head.key)
+    }
+
+    /// Whether the draft has cleared the key of this row.
+    #[inline]
+    pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
+        self.has_cleared && self.collections_of(row).is_some_and(|it| it.cleared)
     }
 
     /// Ends what of a key's collections a client has seen.
@@ -477,11 +478,9 @@ impl Draft<'_> {
         if parts.is_empty() {
             return Ok(());
         }
-        let clock = self.row_source.clock();
-        let untouched = !self
-            .touched
-            .iter()
-            .any(|touched| touched.head == self.head_row(key));
+        let head = self.head_row(key);
+        let clock = self.row_source.clock(&head);
+        let untouched = self.collections_of(&head).is_none();
         if untouched && parts.iter().all(|part| part.lies_within(clear, &clock)) {
             return self.clear_parts(key);
         }
@@ -496,7 +495,7 @@ impl Draft<'_> {
         kind: Kind,
         context: &Context,
     ) -> Result<bool, Fault> {
-        self.check_born(context)?;
+        self.check_born(key, context)?;
         if kind == Kind::Text {
             // What ends the key may be about its collections as well.
             let mut named = context.clone();
@@ -541,13 +540,11 @@ impl Draft<'_> {
         self.looked = true;
         let (head_at, known) = (self.locate(key)?, self.rows.len());
         let head = self.rows[head_at].key.clone();
-        let own = self
-            .rows
-            .iter()
-            .filter(|row| RowKey::is_of(&row.key, &head));
+        let own = self.live_positions_of(&head).into_iter();
+        let own = own.map(|at| &self.rows[at]);
         let mut page: Vec<(Bytes, Arc<Cell>)> =
             own.map(|row| (row.key.clone(), row.cell.clone())).collect();
-        let mut from = Some(head.clone()).filter(|_| !self.has_cleared(&head));
+        let mut from = Some(head.clone()).filter(|_| !self.is_cleared(&head));
         let end = RowKey::after_key(&head);
         loop {
             for (row, cell) in page {
@@ -563,12 +560,6 @@ impl Draft<'_> {
             (page, from) = self.row_source.range(&first, &end, PAGE)?;
             page.retain(|(row, _)| self.place_of(row).is_none_or(|at| at >= known));
         }
-    }
-
-    fn has_cleared(&self, head: &Bytes) -> bool {
-        self.touched
-            .iter()
-            .any(|touched| touched.cleared && touched.head == *head)
     }
 
     /// Drops a key's range tombstones, once every owner is known to have seen the dots that they
@@ -596,7 +587,7 @@ impl Draft<'_> {
     pub(super) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         let at = self.locate(key)?;
         let head = &self.rows[at];
-        let changed = self.touched_parts(&head.key).cloned();
+        let changed = head.collections.as_ref().map(|it| it.parts.clone());
         check!(
             changed.is_some() || head.cell.summary() == head.before.summary(),
             "the summary of an untouched key has changed"
@@ -616,9 +607,9 @@ impl Draft<'_> {
         }
         let rows: u64 = parts.iter().map(|part| part.rows).sum();
         let head_at = self.locate(key)?;
-        let touched = self.touch(head_at);
+        self.touch(head_at);
         let by_row = rows <= ENDED_BY_ROW;
-        let DraftContext { actor, forgot, .. } = self.context;
+        let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         if by_row
             || (rows <= WALKED
                 && parts
@@ -628,14 +619,14 @@ impl Draft<'_> {
             self.end_rows(key, by_row)?;
         }
         if !by_row {
-            self.clear_by_clock(head_at, touched);
+            self.clear_by_clock(head_at);
         }
         Ok(())
     }
 
     /// Removes rows one by one: all of them, or those in which others' counters have run, or that remember it.
     fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
-        let DraftContext { actor, forgot, .. } = self.context;
+        let DraftContext { actor, forgot, .. } = self.context_of(key)?;
         let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
         let foreign = |version: &Version| {
             share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
@@ -659,38 +650,28 @@ impl Draft<'_> {
         Ok(())
     }
 
-    fn clear_by_clock(&mut self, head_at: usize, touched: usize) {
-        let mut clear = self.row_source.clock();
+    fn clear_by_clock(&mut self, head_at: usize) {
         let head = self.rows[head_at].key.clone();
+        let mut clear = self.row_source.clock(&head);
         self.keep(head_at);
         self.rows[head_at].supersede_clears(&mut clear);
         self.edit_at(head_at).write(Payload::RangeTombstone(clear));
-        let key = head.split_last().map(|(_, key)| key).unwrap_or_default();
-        for at in 0..self.rows.len() {
-            if self.rows[at].key != head && self.rows[at].key.starts_with(key) {
-                self.keep(at);
-                // What others' counters left behind is what stays.
-                self.rows[at]
-                    .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
-            }
+        for at in self.live_positions_of(&head) {
+            self.keep(at);
+            // What others' counters left behind is what stays.
+            self.rows[at]
+                .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
         }
-        let touched = &mut self.touched[touched];
-        touched.cleared = true;
-        touched.parts.clear();
-    }
-
-    /// What this draft has made of the collections under the key of a head row, if it has changed them.
-    pub(super) fn touched_parts(&self, head: &Bytes) -> Option<&Parts> {
-        self.touched
-            .iter()
-            .find(|touched| touched.head == *head)
-            .map(|touched| &touched.parts)
+        self.has_cleared = true;
+        let collections = self.touch(head_at);
+        collections.cleared = true;
+        collections.parts.clear();
     }
 
     /// Takes a key's deadline away when nothing is left that it could end.
     fn end_if_empty(&mut self, key: &[u8], kind: Kind) -> Result<(), Fault> {
-        let touched = self.touched_parts(&self.head_row(key));
-        let there = touched.is_some_and(|parts| {
+        let touched = self.collections_of(&self.head_row(key));
+        let there = touched.is_some_and(|Collections { parts, .. }| {
             parts
                 .iter()
                 .any(|part| part.kind == kind && part.is_there())
@@ -749,21 +730,24 @@ impl Row {
             self.superseded.extend(former);
         }
     }
-}
 
-/// A row as it is in a draft that has changed these collections: a head row with a key summary that says so.
-pub(super) fn facts_of(row: &Row, touched: &[Collections]) -> Arc<Cell> {
-    let parts = match touched.iter().find(|touched| touched.head == row.key) {
-        Some(touched) => touched.parts.clone(),
-        None => return with_summary(&row.cell, row.before.summary().cloned()),
-    };
-    with_summary(
-        &row.cell,
-        Some(KeySummary {
-            parts,
+    /// A `cell` of this row, with the key summary of these `collections`, or else the stored one.
+    pub(super) fn summarized(
+        &self,
+        cell: &Arc<Cell>,
+        collections: Option<&Collections>,
+    ) -> Arc<Cell> {
+        let changed = collections.map(|collections| KeySummary {
+            parts: collections.parts.clone(),
             ..KeySummary::default()
-        }),
-    )
+        });
+        with_summary(cell, changed.or_else(|| self.before.summary().cloned()))
+    }
+
+    /// Its cell, with an up-to-date key summary.
+    pub(super) fn current(&self) -> Arc<Cell> {
+        self.summarized(&self.cell, self.collections.as_deref())
+    }
 }
 
 fn with_summary(cell: &Arc<Cell>, summary: Option<KeySummary>) -> Arc<Cell> {

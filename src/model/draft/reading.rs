@@ -1,96 +1,107 @@
-//! Looking at rows as a draft has them: what is stored, with the draft's own changes laid over. Index rows are made when
-//! changes pass the apply path; here they follow from the elements that were changed.
-//!
-//! Only the changes of the key in question are laid over a range. Going through all of them would make RENAME of a
-//! large collection quadratic.
+//! Reading rows as a draft has them: what is stored, with an [`Overlay`] of the draft's own changes.
 
-use crate::model::compact::CompactLimits;
-use std::collections::BTreeMap;
-
+use super::overlay::RowRange;
 use super::*;
-use crate::base::kind::RowRole;
+use crate::model::compact::CompactLimits;
 use crate::model::look::{HeadFacts, RowPage};
-use crate::model::rank::{Moves, at_rank_after, has_place};
-use crate::model::summarize::index_of;
-
-/// A row and what it says.
-type Said = (Bytes, Arc<Cell>);
+use crate::model::view::CellScroll;
 
 impl Draft<'_> {
-    /// Rows of the draft that lie under the key of `kin`, each as it was and as it is; if `kin` is an index row, the index
-    /// rows that follow from them.
-    fn own(&self, kin: &[u8]) -> Vec<(Option<Said>, Option<Said>)> {
-        let Some((head, (tag, _))) = RowKey::head_of(kin).zip(RowKey::split(kin)) else {
-            return Vec::new();
-        };
-        let Some((_, key)) = head.split_last() else {
-            return Vec::new();
-        };
-        let rows = self.rows.iter().filter(|row| row.key.starts_with(key));
-        if tag.role() != RowRole::Index {
-            let said = |row: &Row, cell: &Arc<Cell>| Some((row.key.clone(), cell.clone()));
-            return rows
-                .map(|row| (said(row, &row.before), said(row, &row.cell)))
-                .collect();
-        }
-        let indexed = rows.filter_map(|row| {
-            let (of, _) = RowKey::split(&row.key).filter(|(of, _)| of.kind() == tag.kind())?;
-            let index = |cell: &Cell| {
-                index_of(&head, of, &row.key, cell).map(|(row, cell)| (row, Arc::new(cell)))
-            };
-            Some((index(&row.before), index(&row.cell)))
-        });
-        indexed.collect()
-    }
-
-    /// Rows from `from` to before `to` that differ from what is stored, or may; an empty one is gone.
-    fn own_between(&self, from: &Bytes, to: &Bytes) -> BTreeMap<Bytes, Arc<Cell>> {
-        let mut own = BTreeMap::new();
-        let mut put =
-            |said: Option<Said>| own.extend(said.filter(|(row, _)| row >= from && row < to));
-        for (before, after) in self.own(from) {
-            put(before.map(|(row, _)| (row, Arc::default())));
-            put(after);
-        }
-        own
-    }
-
     /// Whether what is stored of the key of `row` is all there is of it: the draft has changed nothing but its head row.
     fn is_as_stored(&self, row: &[u8]) -> bool {
-        !self.withdrew
-            && !self
-                .touched
-                .iter()
-                .any(|touched| RowKey::is_of(row, &touched.head))
+        !self.withdrew && self.collections_of(row).is_none()
     }
 
-    /// What the draft makes of the order of the rows that are kin to `row`.
-    fn moves(&self, row: &Bytes) -> Moves {
-        let mut moves = Moves::new();
-        let cleared = self.is_cleared(row);
-        let tag = RowKey::split(row).map(|(tag, _)| tag);
-        let mut moved = |said: Option<Said>, by: i64| {
-            let placed = said.filter(|(row, cell)| {
-                RowKey::split(row).map(|(tag, _)| tag) == tag && has_place(cell)
-            });
-            placed
-                .into_iter()
-                .for_each(|(row, _)| *moves.entry(row).or_default() += by);
+    /// The up-to-date overlay of the key of `row`, and the rows below it.
+    fn overlay(&mut self, row: &[u8]) -> (&mut Overlay, &mut dyn RowSource) {
+        let head = RowKey::head_of(row).unwrap_or_default();
+        let is_new = !self.overlays.contains_key(&head);
+        let all = is_new.then(|| self.positions_of(&head));
+        let overlay = self.overlays.entry(head.clone()).or_default();
+        overlay.stale.extend(all.into_iter().flatten());
+        overlay.update(&head, &self.rows);
+        (overlay, &mut *self.row_source)
+    }
+
+    /// Notes for its key's overlay, if there is one, that a row is new or about to change.
+    #[inline]
+    pub(super) fn mark_stale(&mut self, at: usize) {
+        let row = &self.rows[at].key;
+        if !self.overlays.is_empty()
+            && let Some((head, overlay)) = self.overlays.range_mut::<Bytes, _>(..=row).next_back()
+            && head != row
+            && RowKey::is_of(row, head)
+            && overlay.stale.last() != Some(&at)
+        {
+            overlay.stale.push(at);
+        }
+    }
+
+    /// Where the draft has the rows of a key, but for its head row.
+    fn positions_of(&self, head: &Bytes) -> Vec<usize> {
+        let is_meant = |at: &usize| {
+            let row = &self.rows[*at].key;
+            row != head && RowKey::is_of(row, head)
         };
-        for (before, after) in self.own(row) {
-            moved(before.filter(|_| !cleared), -1);
-            moved(after, 1);
+        if self.places.is_empty() {
+            return (0..self.rows.len()).filter(is_meant).collect();
         }
-        moves.retain(|_, by| *by != 0);
-        moves
+        let places = self.places.range(head.clone()..RowKey::after_key(head));
+        places.map(|(_, at)| *at).filter(is_meant).collect()
     }
 
-    fn stored_rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        if self.is_cleared(row) {
-            Ok(0)
-        } else {
-            self.row_source.rank(row)
+    /// Like [`Draft::positions_of`], but may leave out empty rows.
+    pub(super) fn live_positions_of(&mut self, head: &Bytes) -> Vec<usize> {
+        if self.places.is_empty() {
+            return self.positions_of(head);
         }
+        let live: Vec<Bytes> = self.overlay(head).0.row_keys().cloned().collect();
+        live.iter().filter_map(|row| self.place_of(row)).collect()
+    }
+
+    fn page_of_range(
+        &mut self,
+        (from, to): (&Bytes, &Bytes),
+        descends: bool,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
+        self.looked = true;
+        let (mut rows, next) = if !self.is_as_stored(from) {
+            let (range, limit) = (RowRange::new(from, to, descends), limit.max(1));
+            let is_cleared = self.is_cleared(from);
+            let (overlay, source) = self.overlay(from);
+            let stored = if is_cleared {
+                RowPage::default()
+            } else {
+                overlay.stored_page(source, &range, limit)?
+            };
+            overlay.lay_over(stored, &range, limit)
+        } else if descends {
+            self.row_source.range_back(from, to, limit)?
+        } else {
+            self.row_source.range(from, to, limit)?
+        };
+        self.load_elements(&mut rows)?;
+        Ok((rows, next))
+    }
+
+    /// The rows of a range as they are now. The stored ones are read only when they are asked for.
+    pub(super) fn scroll_range(&mut self, range: &RowRange) -> Result<CellScroll, Fault> {
+        self.looked = true;
+        let RowRange { from, to, descends } = range;
+        let stored: CellScroll = if self.is_cleared(from) {
+            Box::new(std::iter::empty())
+        } else if *descends {
+            self.row_source.scroll_back(from, to)?
+        } else {
+            self.row_source.scroll(from, to)?
+        };
+        if self.is_as_stored(from) {
+            return Ok(stored);
+        }
+        let mut own = self.overlay(from).0.own_rows(range, usize::MAX);
+        self.load_elements(&mut own)?;
+        Ok(self.overlay(from).0.scroll(stored, own, *descends))
     }
 }
 
@@ -109,10 +120,9 @@ impl Look for Draft<'_> {
 
     fn head_row(&self, key: &[u8]) -> Bytes {
         // Most commands are about one key, whose head row is the first that they look at.
-        let known = self
-            .rows
-            .first()
-            .filter(|row| RowKey::is_head_of(&row.key, key));
+        let known = self.rows.first().filter(|row| {
+            row.key.first() == Some(&self.db().0) && RowKey::is_head_of(&row.key, key)
+        });
         known.map_or_else(
             || RowKey::head(self.context.region.db, key),
             |row| row.key.clone(),
@@ -129,52 +139,11 @@ impl Look for Draft<'_> {
     }
 
     fn rows(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.looked = true;
-        let (mut stored, next) = if self.is_cleared(from) {
-            (Vec::new(), None)
-        } else {
-            self.row_source.range(from, to, limit)?
-        };
-        self.load_elements(&mut stored)?;
-        if self.is_as_stored(from) {
-            return Ok((stored, next));
-        }
-        let mut rows: BTreeMap<Bytes, Arc<Cell>> = stored.into_iter().collect();
-        for (row, cell) in self.own_between(from, next.as_ref().unwrap_or(to)) {
-            let cell = self.load_element(&row, cell)?;
-            rows.insert(row, cell);
-        }
-        Ok((
-            rows.into_iter()
-                .filter(|(_, cell)| !cell.is_empty())
-                .collect(),
-            next,
-        ))
+        self.page_of_range((from, to), false, limit)
     }
 
     fn rows_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        self.looked = true;
-        let (mut stored, next) = if self.is_cleared(from) {
-            (Vec::new(), None)
-        } else {
-            self.row_source.range_back(from, to, limit)?
-        };
-        self.load_elements(&mut stored)?;
-        if self.is_as_stored(from) {
-            return Ok((stored, next));
-        }
-        let mut rows: BTreeMap<Bytes, Arc<Cell>> = stored.into_iter().collect();
-        for (row, cell) in self.own_between(next.as_ref().unwrap_or(from), to) {
-            let cell = self.load_element(&row, cell)?;
-            rows.insert(row, cell);
-        }
-        Ok((
-            rows.into_iter()
-                .rev()
-                .filter(|(_, cell)| !cell.is_empty())
-                .collect(),
-            next,
-        ))
+        self.page_of_range((from, to), true, limit)
     }
 
     fn outermost_row(
@@ -183,8 +152,7 @@ impl Look for Draft<'_> {
         last: bool,
     ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
         self.looked = true;
-        let stored = !self.is_cleared(kin) && self.is_as_stored(kin);
-        if !stored {
+        if !self.is_as_stored(kin) {
             return Ok(None);
         }
         let mut found = self.row_source.outermost(kin, last)?;
@@ -194,21 +162,26 @@ impl Look for Draft<'_> {
 
     fn rank_of_row(&mut self, row: &Bytes) -> Result<u64, Fault> {
         self.looked = true;
-        let moved: i64 = self.moves(row).range(..row.clone()).map(|(_, by)| by).sum();
-        Ok(self.stored_rank(row)?.saturating_add_signed(moved))
+        if self.is_as_stored(row) {
+            return self.row_source.rank(row);
+        }
+        if self.is_cleared(row) {
+            return Ok(self.overlay(row).0.moves(row).added.rank(row));
+        }
+        let (overlay, stored) = self.overlay(row);
+        overlay.moves(row).rank(stored, row)
     }
 
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
         self.looked = true;
-        let (moves, cleared) = (self.moves(kin), self.is_cleared(kin));
-        let find = |draft: &mut Self, rank| {
-            if cleared {
-                Ok(None)
-            } else {
-                draft.row_source.at_rank(kin, rank)
-            }
-        };
-        at_rank_after(self, &moves, rank, Self::stored_rank, find)
+        if self.is_as_stored(kin) {
+            return self.row_source.at_rank(kin, rank);
+        }
+        if self.is_cleared(kin) {
+            return Ok(self.overlay(kin).0.moves(kin).added.at_rank(rank).cloned());
+        }
+        let (overlay, stored) = self.overlay(kin);
+        overlay.moves(kin).at_rank(stored, kin, rank)
     }
 
     fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {

@@ -6,26 +6,37 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
-use super::collections::{Collections, facts_of};
-use super::{Draft, Row};
+use super::Draft;
+use super::collections::Collections;
+use super::overlay::RowRange;
+use super::regions::context_for;
 use crate::base::budget::Budget;
+use crate::base::id::Db;
 use crate::base::kind::Tag;
 use crate::causality::Text;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment};
 use crate::model::TextSizes;
+use crate::model::compact::CompactLimits;
 use crate::model::look::{Look, RowPage, has_ended};
 use crate::model::row::RowKey;
-use crate::model::view::{Fault, RowSource, View};
+use crate::model::view::{CellScroll, Fault, KeyUsage, RowSource, View};
 use crate::model::visible::Visible;
 
-/// Rows as they were, and the last counter given then.
+/// The rows that changed since, as they were.
 pub(super) struct Savepoint {
-    counter: u64,
-    rows: Vec<(usize, Row)>,
-    touched: SmallVec<[Collections; 1]>,
+    rows: Vec<SavedRow>,
+}
+
+struct SavedRow {
+    at: usize,
+    cell: Arc<Cell>,
+    /// The lengths of the row's lists of dots, which only grow.
+    made: usize,
+    superseded: usize,
+    more: bool,
+    collections: Option<Box<Collections>>,
 }
 
 /// A key's state before and after a command.
@@ -88,11 +99,7 @@ impl<'a> Draft<'a> {
             .map(|saved| saved.rows)
             .unwrap_or_default();
         rows.clear();
-        self.saved = Some(Savepoint {
-            counter: self.context.counter,
-            rows,
-            touched: self.touched.clone(),
-        });
+        self.saved = Some(Savepoint { rows });
     }
 
     /// Undoes what was changed since the draft was saved: dots that were given since will be given again.
@@ -100,11 +107,15 @@ impl<'a> Draft<'a> {
         let Some(saved) = self.saved.take() else {
             return;
         };
-        for (at, row) in saved.rows {
-            self.rows[at] = row;
+        for saved in saved.rows {
+            self.mark_stale(saved.at);
+            let row = &mut self.rows[saved.at];
+            let context = context_for(&mut self.any_region, &mut self.context, &row.key);
+            context.counter -= (row.made.len() - saved.made) as u64;
+            row.made.truncate(saved.made);
+            row.superseded.truncate(saved.superseded);
+            (row.cell, row.more, row.collections) = (saved.cell, saved.more, saved.collections);
         }
-        self.context.counter = saved.counter;
-        self.touched = saved.touched;
     }
 
     /// Keys of which something was changed since the draft was saved.
@@ -114,8 +125,9 @@ impl<'a> Draft<'a> {
         };
         let mut changed = Vec::<Became>::new();
         let mut places = BTreeMap::new();
-        for (at, before) in &saved.rows {
-            let Some(head) = RowKey::head_of(&before.key) else {
+        for before in &saved.rows {
+            let row = &self.rows[before.at];
+            let Some(head) = RowKey::head_of(&row.key) else {
                 continue;
             };
             let place = match places.get(&head) {
@@ -130,11 +142,11 @@ impl<'a> Draft<'a> {
                     changed.len() - 1
                 }
             };
-            if before.key != head {
-                let after = self.rows[*at].cell.clone();
+            if row.key != head {
+                let after = row.cell.clone();
                 changed[place]
                     .rows
-                    .push((before.key.clone(), before.cell.clone(), after));
+                    .push((row.key.clone(), before.cell.clone(), after));
             }
         }
         changed
@@ -146,9 +158,11 @@ impl<'a> Draft<'a> {
             .kept
             .filter(|(save, _)| *save == self.saves)
             .and_then(|(_, place)| saved.rows.get(place));
-        let before = kept.map_or(now, |(_, row)| row);
-        let before = facts_of(before, &saved.touched);
-        let after = facts_of(now, &self.touched);
+        let after = now.current();
+        let before = kept.map_or_else(
+            || after.clone(),
+            |kept| now.summarized(&kept.cell, kept.collections.as_deref()),
+        );
         Some(Became {
             head,
             before,
@@ -159,10 +173,7 @@ impl<'a> Draft<'a> {
 
     /// How many of the written keys had expired without being reaped yet.
     pub fn outlived(&self) -> usize {
-        let changed = self
-            .rows
-            .iter()
-            .filter(|row| !row.made.is_empty() || !row.superseded.is_empty());
+        let changed = self.rows.iter().filter(|row| row.is_changed());
         changed
             .filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key))
             .count()
@@ -178,11 +189,19 @@ impl<'a> Draft<'a> {
 
     /// Notes a row that is about to be changed.
     pub(super) fn keep(&mut self, at: usize) {
+        self.mark_stale(at);
         let row = &mut self.rows[at];
         if let Some(saved) = &mut self.saved
             && row.kept.is_none_or(|(save, _)| save != self.saves)
         {
-            saved.rows.push((at, row.clone()));
+            saved.rows.push(SavedRow {
+                at,
+                cell: row.cell.clone(),
+                made: row.made.len(),
+                superseded: row.superseded.len(),
+                more: row.more,
+                collections: row.collections.clone(),
+            });
             row.kept = Some((self.saves, saved.rows.len() - 1));
         }
     }
@@ -192,7 +211,7 @@ impl<'a> Draft<'a> {
 impl RowSource for Draft<'_> {
     fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
         let at = self.locate_row(row.clone())?;
-        Ok(facts_of(&self.rows[at], &self.touched))
+        Ok(self.rows[at].current())
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
@@ -227,8 +246,28 @@ impl RowSource for Draft<'_> {
         self.row_source.budget()
     }
 
-    fn clock(&self) -> Clock {
-        self.row_source.clock()
+    fn clock(&self, head: &[u8]) -> Clock {
+        self.row_source.clock(head)
+    }
+
+    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+        self.scroll_range(&RowRange::new(from, to, false))
+    }
+
+    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+        self.scroll_range(&RowRange::new(from, to, true))
+    }
+
+    fn stream_block(&self) -> u64 {
+        self.row_source.stream_block()
+    }
+
+    fn compact_limits(&self) -> CompactLimits {
+        self.row_source.compact_limits()
+    }
+
+    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+        self.row_source.usage(db, key, now)
     }
 
     fn chance(&mut self) -> u64 {

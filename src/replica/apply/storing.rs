@@ -20,9 +20,9 @@ use crate::storage::{Change, Space, StoreError, Ticket};
 
 /// A change of so many rows is committed before memory takes it in. The row cache cannot let go of rows that the store
 /// lacks, and would search through them all for each one that it takes.
-const COMMITTED_ROWS: usize = 1 << 10;
+pub(super) const COMMITTED_ROWS: usize = 1 << 10;
 /// A change of so many rows, or bytes, is staged: writing it would hold up all other commits for some milliseconds.
-const STAGED: (usize, usize) = (1 << 13, 8 << 20);
+pub(super) const STAGED: (usize, usize) = (1 << 13, 8 << 20);
 
 impl Replica {
     /// Gives a cell the form in which it is stored. `shown` is what its row has now, if nothing of that can be hidden.
@@ -74,7 +74,7 @@ impl Replica {
             let may_stage = hint.is_none() && state.reserved().is_none();
             if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
                 state.effort.spend(usize::MAX, &self.long_work)?;
-                self.commit_large(state, region, changes, gained)?
+                self.commit_large([(state, region, gained)], changes)?
             } else {
                 self.hints.submit(changes, &note(region, gained), hint)?
             }
@@ -86,28 +86,29 @@ impl Replica {
         Ok(ticket)
     }
 
-    /// The region's record goes along in the place of a note, which would name each dot and cannot be staged.
-    fn commit_large(
+    /// Each region's record goes along in the place of a note, which would name each dot and cannot be staged.
+    pub(super) fn commit_large<'s>(
         &self,
-        state: &mut RegionState,
-        region: Region,
+        regions: impl IntoIterator<Item = (&'s mut RegionState, Region, &'s Gained)>,
         mut changes: Vec<Change>,
-        gained: &Gained,
     ) -> Result<Ticket, Fault> {
-        let (clock, counter) = (state.clock.clone(), state.counter);
-        for dot in gained {
-            state.clock.add(*dot);
-            if Some(dot.actor) == state.actor {
-                state.counter = state.counter.max(dot.counter);
+        let mut notes = Vec::new();
+        for (state, region, gained) in regions {
+            let (clock, counter) = (state.clock.clone(), state.counter);
+            for dot in gained {
+                state.clock.add(*dot);
+                if Some(dot.actor) == state.actor {
+                    state.counter = state.counter.max(dot.counter);
+                }
             }
+            let record = state.record();
+            (state.clock, state.counter) = (clock, counter);
+            changes.push(Change::put(Space::Clocks, record_key(region), record));
+            // An empty note would not count as a batch, by which a store that is opened again shows what it has lost.
+            notes.extend_from_slice(&note(region, gained.get(..1).unwrap_or_default()));
         }
-        let record = state.record();
-        (state.clock, state.counter) = (clock, counter);
-        changes.push(Change::put(Space::Clocks, record_key(region), record));
-        // An empty note would not count as a batch, by which a store that is opened again shows what it has lost.
-        let note = note(region, gained.get(..1).unwrap_or_default());
         self.committer
-            .commit_large(changes, &note)
+            .commit_large(changes, &notes)
             .map_err(|error| match error {
                 StoreError::NoRoom(why) => Fault::NoWrites(why.to_string()),
                 error => Fault::Store(error.to_string()),

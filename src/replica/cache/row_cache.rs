@@ -146,6 +146,22 @@ impl RowCache {
         *self.compact_limits.write() = limits;
     }
 
+    /// See [`RowSource::stream_block`].
+    pub fn stream_block(&self) -> u64 {
+        self.stream_block.load(Ordering::Relaxed)
+    }
+
+    /// See [`RowSource::compact_limits`].
+    pub fn compact_limits(&self) -> CompactLimits {
+        *self.compact_limits.read()
+    }
+
+    /// See [`RowSource::chance`].
+    pub fn chance(&self) -> u64 {
+        let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
+        xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
+    }
+
     /// Takes in a stored row, as long as all of its shard fit.
     pub fn warm(&self, row: &Bytes, cell: &Arc<Cell>) {
         let hash = self.hash(row);
@@ -427,13 +443,12 @@ impl RowSource for RegionRows<'_> {
         Some(self.pages.budget().clone())
     }
 
-    fn clock(&self) -> Clock {
+    fn clock(&self, _: &[u8]) -> Clock {
         self.state.clock.clone()
     }
 
     fn chance(&mut self) -> u64 {
-        let drawn = self.cache.draws.fetch_add(1, Ordering::Relaxed);
-        xxh3_128_with_seed(&drawn.to_be_bytes(), self.cache.seed) as u64
+        self.cache.chance()
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
@@ -445,11 +460,11 @@ impl RowSource for RegionRows<'_> {
     }
 
     fn stream_block(&self) -> u64 {
-        self.cache.stream_block.load(Ordering::Relaxed)
+        self.cache.stream_block()
     }
 
     fn compact_limits(&self) -> CompactLimits {
-        *self.cache.compact_limits.read()
+        self.cache.compact_limits()
     }
 }
 

@@ -100,6 +100,35 @@ impl Waiters {
                 .map(|(wanted, _)| wanted)
                 .collect(),
         };
+        self.serve_before_reply(wanted, waits, started)
+    }
+
+    /// Serves the clients that wait for the keys of these head rows, which a step has changed, before it is answered.
+    pub(in crate::replication) fn serving_changed(
+        self: &Arc<Self>,
+        task: &Task,
+        heads: Vec<Bytes>,
+        started: Started,
+    ) -> Started {
+        if !self.queues.any() {
+            return started;
+        }
+        let fed = task.spec.waits.map(|_| self.fed_by(task));
+        let keys = heads
+            .into_iter()
+            .filter_map(|head| RowKey::decode(head).ok());
+        let keys = keys.filter(|row| fed.as_ref().is_none_or(|fed| fed.contains(&row.key)));
+        let wanted = keys.flat_map(|row| self.queues.of_key(row.db, &row.key));
+        self.serve_before_reply(wanted.collect(), fed.is_some(), started)
+    }
+
+    /// A command that `waits` may be having its turn, and must not wait for the queue that gave it.
+    fn serve_before_reply(
+        self: &Arc<Self>,
+        wanted: Vec<Wanted>,
+        waits: bool,
+        started: Started,
+    ) -> Started {
         if wanted.is_empty() {
             return started;
         }

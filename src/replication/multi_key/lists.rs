@@ -62,15 +62,14 @@ impl Coordinator {
             return Ok(Reply::Nil.into());
         }
         self.plain(task, "LLEN", [target.clone()]).await?;
-        let taken = self
-            .plain(
-                task,
-                if from == End::Left { "LPOP" } else { "RPOP" },
-                [source.clone()],
-            )
-            .await?;
-        let Reply::Bulk(element) = taken.reply else {
-            return Ok(taken);
+        // A plain pop would wait for the turns of blocked clients, and this may be such a turn. Here the blocking form does not block.
+        let pop = if from == End::Left { "BLPOP" } else { "BRPOP" };
+        let taken = self.plain(task, pop, [source.clone(), "0".into()]).await?;
+        let Reply::Array(mut popped) = taken.reply else {
+            return Ok(Reply::Nil.into());
+        };
+        let Some(Reply::Bulk(element)) = popped.pop() else {
+            return Err(Finished::unknown("the coordinator answered something else"));
         };
         let push = |end, key, element: Bytes| {
             self.plain(

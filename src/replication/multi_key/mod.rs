@@ -3,6 +3,7 @@
 mod clear;
 pub mod element_export;
 mod lists;
+pub mod one_step;
 pub mod scan;
 mod scatter;
 mod sort;

@@ -655,7 +655,7 @@ impl RowSource for Gathered {
         ))
     }
 
-    fn clock(&self) -> Clock {
+    fn clock(&self, _: &[u8]) -> Clock {
         Clock::new()
     }
 }

@@ -63,26 +63,32 @@ impl Coordinator {
         };
         self.replica
             .update(region, now, reap, Some(|delta, _| self.replicate(delta)))?;
-        self.tell_of(region.db, noted);
+        self.tell_of(noted);
         Ok(())
     }
 
-    /// Counts and publishes what a change in a database has to tell of.
-    pub(in crate::replication) fn tell_of(&self, db: Db, noted: Noted) {
+    /// Counts and publishes what a change has to tell of.
+    pub(in crate::replication) fn tell_of(&self, noted: Noted) {
         if noted.expired > 0 {
             metrics::EXPIRED_KEYS.add(noted.expired as u64);
         }
-        self.notify(db, noted.events);
+        self.notify(noted.events);
         noted
             .news
             .into_iter()
             .for_each(|news| _ = self.publish(news));
     }
 
-    /// Publishes events of a database.
-    pub fn notify(&self, db: Db, noted: impl IntoIterator<Item = Event>) {
+    /// Publishes keyspace events.
+    pub fn notify(&self, noted: impl IntoIterator<Item = Event>) {
         let classes = self.notified.classes();
-        for Event { class, name, key } in noted {
+        for Event {
+            class,
+            name,
+            db,
+            key,
+        } in noted
+        {
             if !classes.has(class) {
                 continue;
             }
@@ -108,7 +114,7 @@ impl Coordinator {
     /// Publishes that a command has written a key, whose work was done by commands between nodes.
     pub(in crate::replication) fn notify_own(&self, task: &Task, key: &Bytes) {
         if self.notified.classes().any() {
-            self.notify(task.db, [events::own(task.spec, key)]);
+            self.notify([events::own(task.spec, task.db, key)]);
         }
     }
 
@@ -116,14 +122,12 @@ impl Coordinator {
     pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
         if self.notified.classes().any() {
             let name = Bytes::from_static(name.as_bytes());
-            self.notify(
+            self.notify([Event {
+                class,
+                name,
                 db,
-                [Event {
-                    class,
-                    name,
-                    key: key.clone(),
-                }],
-            );
+                key: key.clone(),
+            }]);
         }
     }
 }

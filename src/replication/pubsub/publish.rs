@@ -27,6 +27,9 @@ pub trait Audience: Send + Sync {
     /// Delivers a message to the subscribers; answers how many they are.
     fn hear(&self, news: &News) -> usize;
 
+    /// How many subscribers a message would reach.
+    fn count(&self, news: &News) -> usize;
+
     /// Answers what is asked about them.
     fn listening(&self, asked: &Listening) -> Reply;
 

@@ -315,7 +315,12 @@ impl Libraries {
         coordinator: &Arc<Coordinator>,
         commands: &[Arguments],
     ) -> Result<(), Finished> {
-        let change = transaction::task(Db::OWN, OWN_QUORUM, &[], commands.iter());
+        let change = transaction::task(
+            Db::OWN,
+            OWN_QUORUM,
+            &[],
+            commands.iter().map(|args| (Db::OWN, args)),
+        );
         let done = Box::pin(coordinator.run(change)).await;
         coordinator.forget_scripts(false).await;
         match done.reply {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
 use crate::base::id::Region;
@@ -43,8 +44,8 @@ pub struct Running {
     /// How many keys it has, the keys, and its other arguments.
     pub given: Vec<Bytes>,
     is_function: bool,
-    /// The region that the script has locked; `None` if its commands run separately.
-    region: Option<Region>,
+    /// The regions that the script has locked; none if its commands run separately.
+    regions: Mutex<SmallVec<[Region; 8]>>,
     wrote: AtomicBool,
     killed: AtomicBool,
     slow: AtomicBool,
@@ -89,6 +90,13 @@ impl Running {
     /// It has written: it must come to its end now.
     pub fn note_write(&self) {
         self.wrote.store(true, Ordering::Relaxed);
+    }
+
+    /// Notes all regions that it has locked by now, which begin with those noted before.
+    pub fn note_regions(&self, all: &[Region]) {
+        let mut regions = self.regions.lock();
+        let further = all.get(regions.len()..).unwrap_or_default();
+        regions.extend_from_slice(further);
     }
 
     /// For how long it has run.
@@ -157,7 +165,6 @@ impl Runnings {
         name: Bytes,
         given: &[Bytes],
         is_function: bool,
-        region: Option<Region>,
     ) -> RunGuard {
         let running = Arc::new(Running {
             began: Instant::now(),
@@ -169,7 +176,7 @@ impl Runnings {
                 Vec::new()
             },
             is_function,
-            region,
+            regions: Mutex::default(),
             wrote: AtomicBool::new(false),
             killed: AtomicBool::new(false),
             slow: AtomicBool::new(false),
@@ -194,7 +201,10 @@ impl Runnings {
         let running = self.0.running.lock();
         running
             .iter()
-            .find(|one| one.region.is_some_and(&is_wanted) && one.slow.load(Ordering::Relaxed))
+            .find(|one| {
+                one.slow.load(Ordering::Relaxed)
+                    && one.regions.lock().iter().copied().any(&is_wanted)
+            })
             .cloned()
     }
 

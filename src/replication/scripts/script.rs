@@ -1,4 +1,4 @@
-//! Scripts whose keys lie in one region: run over one draft, as one internal command, so whatever is true of a transaction
+//! Scripts that run over one draft, as one internal command, so whatever is true of a transaction
 //! is true of them. What other nodes are told is what a script changed, never the script.
 //!
 //! The texts of scripts are rows as any others, in a database that no client can choose: so they
@@ -20,7 +20,7 @@ use quick_cache::unsync::Cache;
 use tokio::time::timeout;
 
 use super::running::Runnings;
-use crate::base::id::{Db, Region};
+use crate::base::id::Db;
 use crate::base::num::parse_i64;
 use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::errors::SYNTAX;
@@ -28,15 +28,15 @@ use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
-use crate::commands::node::pubsub::{Listening, News};
+use crate::commands::node::pubsub::News;
 use crate::commands::script_host::single_partition::{self, Around, What};
 use crate::commands::script_host::verify::Caller;
 use crate::commands::scripting::{AboutScripts, NO_SCRIPT, Notice, Script};
-use crate::commands::{Answer, Call, Session};
+use crate::commands::{Answer, Call, CommandError, Session};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
 use crate::peer::Request;
-use crate::replication::{Coordinator, Finished, Task, arguments};
+use crate::replication::{Coordinator, Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
 /// Where the arguments of `.EVAL` say how many keys there are.
@@ -235,6 +235,7 @@ fn eval(call: &Call, draft: &mut Draft) -> Answer {
         Around {
             caller: None,
             overseer: Arc::new(Unwatched),
+            ran: &mut |_, _| {},
             note: &mut |_, _| {},
             publish: &mut |_| 0,
         },
@@ -284,30 +285,14 @@ impl Coordinator {
         news: &mut Vec<News>,
     ) -> Answer {
         let mut publish = |message: News| {
-            let asked = Listening::Numbers {
-                shard: message.shard,
-                channels: vec![message.channel.clone()],
-            };
-            let count = match self.listening_here(&asked) {
-                Reply::Array(parts) => parts.last().and_then(|last| {
-                    if let Reply::Int(n) = last {
-                        Some(*n)
-                    } else {
-                        None
-                    }
-                }),
-                _ => None,
-            };
+            let count = self
+                .audience
+                .get()
+                .map_or(0, |audience| audience.count(&message));
             news.push(message);
             count
-                .and_then(|count| usize::try_from(count).ok())
-                .unwrap_or_default()
         };
         let is_function = call.arg(2).len() > 1;
-        let region = Region {
-            db: draft.db(),
-            partition: self.replica.partitions().of_key(call.arg(COUNT_AT - 1)),
-        };
         let shown = if is_function {
             call.arg(2).slice(1..)
         } else {
@@ -318,20 +303,27 @@ impl Coordinator {
             shown,
             call.args.get(COUNT_AT..).unwrap_or_default(),
             is_function,
-            Some(region),
         );
+        run.0.note_regions(draft.regions());
+        let mut ran = |call: &Call, draft: &Draft| {
+            run.0.note_regions(draft.regions());
+            if let Some(audience) = self.audience.get() {
+                audience.watch(draft.db(), call);
+            }
+            if draft.covers_all() {
+                self.note_use(draft.db(), call, draft.now());
+            }
+        };
         let mut note = |call: &Call, draft: &Draft| {
             if call.spec.flags.has(Flags::WRITE) {
                 run.0.note_write();
-            }
-            if let Some(audience) = self.audience.get() {
-                audience.watch(draft.db(), call);
             }
             note(call, draft);
         };
         let around = Around {
             caller: None,
             overseer: run.0.clone(),
+            ran: &mut ran,
             note: &mut note,
             publish: &mut publish,
         };
@@ -543,7 +535,12 @@ fn is_idle(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::NotBusy)
 }
 
-/// Whether a script needs more than one region. It has done nothing.
+/// Ends a task so that it [wants more](wants_more).
+pub fn needs_more(_: Task) -> Started {
+    Started::Done(CommandError::from(Obstacle::OtherRegion).into())
+}
+
+/// Whether a script or a transaction needs more than its draft reaches. It has done nothing.
 pub fn wants_more(finished: &Finished) -> bool {
     finished.outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
 }

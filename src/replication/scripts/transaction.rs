@@ -3,6 +3,9 @@
 //! has all of it or nothing, whichever node dies meanwhile; and it is forwarded, claimed for,
 //! acknowledged and thought over again as any write is.
 //!
+//! On a node that has all keys, the draft is [one step](crate::replication::multi_key::one_step) over any regions. Only there do
+//! `.SELECT db` and `.WATCH key seen` stand among the commands; they have no replies, and no peer is ever sent them.
+//!
 //! Watched keys are compared inside the same draft, by the dots of their versions. Any change
 //! alters the result, including a new TTL or expiry. A key that was absent and is absent again
 //! counts as unchanged.
@@ -23,6 +26,7 @@ use crate::causality::dot::put_dots;
 use crate::causality::{Cell, Dot, KeySummary, Payload};
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
+use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::transactions::WatchedKey;
@@ -58,23 +62,56 @@ pub(in crate::replication) fn sees(spec: &Spec) -> bool {
     std::ptr::eq(spec, &INTERNAL[1])
 }
 
-/// The transaction of some commands, to be run in the database of all their keys.
+const SELECT: &str = ".SELECT";
+const WATCH: &str = ".WATCH";
+
+/// The transaction of some commands, each with its database. It begins in `db`.
 pub fn task<'c>(
     db: Db,
     quorum: Quorum,
     watched: &[WatchedKey],
-    commands: impl Iterator<Item = &'c Arguments>,
+    commands: impl Iterator<Item = (Db, &'c Arguments)>,
 ) -> Task {
     let number = |count: usize| Bytes::from(count.to_string());
-    let mut args = arguments([Bytes::from_static(b".EXEC"), number(watched.len())]);
-    for WatchedKey { key, seen, .. } in watched {
+    let (here, elsewhere): (Vec<_>, Vec<_>) = watched.iter().partition(|key| key.db == db);
+    let mut args = arguments([Bytes::from_static(b".EXEC"), number(here.len())]);
+    for WatchedKey { key, seen, .. } in here {
         args.extend([key.clone(), seen.clone()]);
     }
-    for command in commands {
+    let mut selected = db;
+    let mut push = |db: Db, command: &[Bytes]| {
+        if std::mem::replace(&mut selected, db) != db {
+            args.extend([number(2), SELECT.into(), number(db.0.into())]);
+        }
         args.push(number(command.len()));
         args.extend(command.iter().cloned());
+    };
+    for WatchedKey { db, key, seen } in elsewhere {
+        push(*db, &[WATCH.into(), key.clone(), seen.clone()]);
     }
+    commands.for_each(|(db, command)| push(db, command));
     Task::new(&INTERNAL[0], args, db, quorum)
+}
+
+/// The database that a `.SELECT` names.
+fn selected_by(args: &[Bytes]) -> Option<Db> {
+    match args {
+        [name, db] if name == SELECT => u8::try_from(parse_i64(db)?).ok().map(Db),
+        _ => None,
+    }
+}
+
+/// The commands of a transaction, each with its database; of any other task, that one command.
+pub(in crate::replication) fn calls_of(task: &Task) -> Vec<(Db, Call<'_>)> {
+    let (mut db, spec, args) = (task.db, task.spec, &task.args[..]);
+    let Some(parts) = is(spec).then(|| Parts::read(args)).flatten() else {
+        return vec![(db, Call { spec, args })];
+    };
+    let calls = parts.commands.into_iter().filter_map(|(_, args)| {
+        db = selected_by(args).unwrap_or(db);
+        inner(args).ok().map(|spec| (db, Call { spec, args }))
+    });
+    calls.collect()
 }
 
 /// A transaction's arguments, taken apart.
@@ -149,23 +186,36 @@ pub(in crate::replication) fn perform(
     change: &mut dyn FnMut(&Call, WriteCommand, &mut Draft) -> Answer,
 ) -> Answer {
     let parts = Parts::read(call.args).ok_or(SYNTAX)?;
+    let has_changed = |draft: &mut Draft, key: &Bytes, seen: &Bytes| {
+        let offset = digest_offset(&RowKey::head(draft.db(), key));
+        let cell = draft.cell(key);
+        cell.map(|cell| fingerprint(&cell, draft.now(), offset) != *seen)
+    };
     for [key, seen] in parts.watched.as_chunks::<2>().0 {
-        let cell = draft.cell(key)?;
-        if fingerprint(
-            &cell,
-            draft.now(),
-            digest_offset(&RowKey::head(draft.db(), key)),
-        ) != *seen
-        {
+        if has_changed(draft, key, seen)? {
             return Ok(Reply::NilArray);
         }
     }
     let mut replies = Vec::with_capacity(parts.commands.len());
     for (_, args) in parts.commands {
+        if let Some(db) = selected_by(args) {
+            if !draft.select(db) {
+                return Err(Obstacle::OtherRegion.into());
+            }
+            continue;
+        }
+        if let [name, key, seen] = args
+            && name == WATCH
+        {
+            if has_changed(draft, key, seen)? {
+                return Ok(Reply::NilArray);
+            }
+            continue;
+        }
         draft.save();
         let answer = inner(args).and_then(|spec| {
             let call = Call { spec, args };
-            match spec.run {
+            match spec.in_step() {
                 Handler::Read(read) => draft.read(|view| read(&call, view)),
                 Handler::Write(write) => change(&call, write, draft),
                 _ => Err(SYNTAX.into()),
@@ -173,7 +223,9 @@ pub(in crate::replication) fn perform(
         });
         replies.push(match answer {
             Ok(reply) => reply,
-            Err(fault @ CommandError::Fault(_)) => return Err(fault),
+            Err(
+                ended @ (CommandError::Fault(_) | CommandError::Hindered(Obstacle::OtherRegion, _)),
+            ) => return Err(ended),
             Err(ended) if script::named(args).is_some() => return Err(ended),
             Err(refused) => {
                 draft.go_back();
@@ -288,7 +340,12 @@ mod tests {
             seen: Bytes::new(),
         }];
         let commands = [words("set a 1"), words("mget b c"), words("mset d 2 e 3")];
-        let task = task(Db(0), Quorum::default(), &watched, commands.iter());
+        let task = task(
+            Db(0),
+            Quorum::default(),
+            &watched,
+            commands.iter().map(|args| (Db(0), args)),
+        );
         let keys: Vec<&[u8]> = keys(&task.args)
             .into_iter()
             .map(|at| &task.args[at][..])

@@ -57,7 +57,7 @@ impl Coordinator {
 
     /// Runs a command over a draft; notes what a script publishes and, if they are enabled, the
     /// keyspace events.
-    pub(super) fn change(
+    pub(in crate::replication) fn change(
         &self,
         call: &Call,
         command: WriteCommand,
@@ -65,11 +65,7 @@ impl Coordinator {
         noted: &mut Noted,
     ) -> Answer {
         // The command may have been started over.
-        noted.events.clear();
-        noted.news.clear();
-        while let Some((head, by)) = noted.offsets.pop() {
-            self.toggle_offset(&head, by);
-        }
+        self.discard(noted);
         let answer = if transaction::is(call.spec) {
             let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
             transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
@@ -86,6 +82,15 @@ impl Coordinator {
     pub(super) fn mark_removals(&self, draft: &mut Draft) {
         if self.may_give_dots() {
             draft.issue_dot_for_removals();
+        }
+    }
+
+    /// Takes back what was noted of a draft that is not committed.
+    pub(in crate::replication) fn discard(&self, noted: &mut Noted) {
+        noted.events.clear();
+        noted.news.clear();
+        while let Some((head, by)) = noted.offsets.pop() {
+            self.toggle_offset(&head, by);
         }
     }
 

@@ -219,14 +219,14 @@ impl Coordinator {
         let change = |call: &Call, draft: &mut Draft| self.change(call, command, draft, &mut noted);
         match self.update(region, task, change, nobody) {
             Ok((reply, None)) => {
-                self.tell_of(region.db, noted);
+                self.tell_of(noted);
                 Started::Done(reported(Finished::done(reply, None)))
             }
             Ok((reply, Some(commit))) => {
                 self.idempotent_writes
                     .note(idempotency::answered(task.idempotency_id, &reply).as_deref());
                 trace::note(Step::Tells(0));
-                self.tell_of(region.db, noted);
+                self.tell_of(noted);
                 let finished = reported(Finished::done(reply, Some((region, commit.last))));
                 Started::Committed(finished, commit.ticket)
             }
@@ -527,7 +527,7 @@ impl Coordinator {
         };
         let (reply, commit) =
             self.update(writing.region, &writing.task, change, Some(replicate))?;
-        self.tell_of(writing.region.db, noted);
+        self.tell_of(noted);
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 

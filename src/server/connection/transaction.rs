@@ -1,6 +1,6 @@
 //! A connection between MULTI and EXEC: what it sends is queued, then run.
 //!
-//! Where all keys lie in one region, what reads and writes them goes to their coordinator as one
+//! Where this node has all keys, or they lie in one region, what reads and writes them runs as one
 //! command; what concerns only the connection or this node (PING, SELECT, PUBLISH) is done here
 //! once that is done, so that a subscriber that is told of the change finds it. Otherwise
 //! everything runs in order, as a pipeline does.
@@ -19,6 +19,7 @@ use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
+use crate::cluster::OUTCOMES;
 use crate::commands::core::errors::miscounted;
 use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::Host;
@@ -27,11 +28,11 @@ use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::node::Node;
-use crate::replication::scripts::script::wants_more;
+use crate::replication::scripts::script::{needs_more, wants_more};
 use crate::replication::scripts::transaction;
 use crate::replication::{Finished, Started};
 use crate::resp::{Arguments, Reply};
-use crate::server::dispatch::touched;
+use crate::server::dispatch::{TouchedKeys, touched};
 use crate::storage::Ticket;
 
 /// Most commands of one transaction that wait for others at once.
@@ -43,7 +44,6 @@ const QUEUED_BYTES: u64 = 64;
 const EXECUTED_BYTES: usize = 512;
 
 /// A command that waits for EXEC.
-#[derive(Clone)]
 pub(super) struct Queued {
     spec: &'static Spec,
     args: Arguments,
@@ -56,21 +56,24 @@ pub(super) struct Queued {
 }
 
 impl Queued {
+    /// Whether it runs over rows. `DEBUG` needs the connection's permission first.
     fn is_data(&self) -> bool {
-        let reads_undeclared_keys = || {
-            self.spec
-                .reads_undeclared_keys
-                .is_some_and(|reads_undeclared_keys| {
-                    reads_undeclared_keys(&Call {
-                        spec: self.spec,
-                        args: &self.args,
-                    })
-                })
+        let uses_rows = matches!(self.spec.in_step(), Handler::Read(_) | Handler::Write(_));
+        !self.denied && (self.held.is_some() || uses_rows && !self.spec.has(Mark::Debugs))
+    }
+
+    /// Whether its arguments name keys, and all that a plain command uses.
+    fn names_its_keys(&self) -> bool {
+        let call = Call {
+            spec: self.spec,
+            args: &self.args,
         };
-        !self.denied
-            && (self.held.is_some()
-                || (matches!(self.spec.run, Handler::Read(_) | Handler::Write(_))
-                    && !reads_undeclared_keys()))
+        !call.reads_undeclared_keys() && call.keys().next().is_some()
+    }
+
+    /// Whether one draft is certain to do all of it.
+    fn is_plain_data(&self) -> bool {
+        self.is_data() && self.held.is_none() && self.spec.in_draft.is_none()
     }
 
     fn data(&self) -> &Arguments {
@@ -234,32 +237,32 @@ impl Connection {
                 .show(&self.session, queued.db, queued.spec, &queued.args)
         });
         self.show(Some(spec), args);
-        let has_scripts = self.hold_scripts(node, &mut queue).await;
-        let Some(region) = self.region_of_all(node, &queue) else {
-            let (finished, ticket) = self.exec_in_order(node, queue, watched).await;
-            return self.take_answer(finished, ticket, running, began);
-        };
-        let again = has_scripts.then(|| (queue.clone(), watched.clone()));
-        let done = self
-            .exec_at_once(node, region, queue, watched, running, began)
-            .await;
-        let Some((finished, ticket, running)) = done else {
-            return;
-        };
-        let (finished, ticket) = match again {
-            // A script uses more than its keys' region: nothing was done.
-            Some((queue, watched)) if wants_more(&finished) => {
-                self.exec_in_order(node, queue, watched).await
+        self.hold_scripts(node, &mut queue).await;
+        let at_once = match self.start_at_once(node, &queue, &watched).await {
+            // The connection goes on while other nodes are waited for.
+            Some((started, Some(keys))) if queue.iter().all(Queued::is_plain_data) => {
+                for queued in &queue {
+                    self.server.stats.ran(queued.spec, Duration::ZERO, false);
+                }
+                if let Some(rest) = self.take_started(started, Some(keys), running, began) {
+                    rest.await;
+                }
+                return;
             }
-            _ => (finished, ticket),
+            Some((started, _)) => Some(finished(started).await),
+            None => None,
+        };
+        let (finished, ticket) = match at_once {
+            Some((data, ticket)) if !wants_more(&data) => {
+                (self.with_local_replies(node, queue, data).await, ticket)
+            }
+            _ => self.exec_in_order(node, queue, watched).await,
         };
         self.take_answer(finished, ticket, running, began);
     }
 
-    /// Prepares queued scripts that declare their keys to run in the transaction's draft. Returns
-    /// whether there are any.
-    async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) -> bool {
-        let mut any = false;
+    /// Prepares queued scripts to run in the transaction's draft.
+    async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) {
         for queued in queue
             .iter_mut()
             .filter(|queued| !queued.denied && matches!(queued.spec.run, Handler::Script(_)))
@@ -272,9 +275,7 @@ impl Connection {
                 .server
                 .held_script(node, &session, queued.spec, &queued.args)
                 .await;
-            any |= queued.held.is_some();
         }
-        any
     }
 
     /// Each command with the database that it will run in, and whether its user may still run it.
@@ -315,83 +316,63 @@ impl Connection {
             .map_or(queued.db, Db)
     }
 
-    /// The region of all keys, if one draft can have them.
-    fn region_of_all(&self, node: &Node, queue: &[Queued]) -> Option<Region> {
-        let fits = |queued: &Queued| {
-            let own = |(_, key): (Db, &bytes::Bytes)| key.len() <= MAX_KEY_BYTES;
-            queued.is_local()
-                || (queued.is_data() && queued.keys().next().is_some() && queued.keys().all(own))
-        };
-        // What follows a login or a change of users is checked when its turn has come.
-        let changes_rights = |queued: &Queued| {
-            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.has(Mark::AboutUsers)
-        };
-        if !queue.iter().all(fits) || queue.iter().any(changes_rights) {
-            return None;
-        }
-        node.coordinator.one_region(
-            queue
-                .iter()
-                .filter(|queued| queued.is_data())
-                .flat_map(Queued::keys),
-        )
-    }
-
-    /// One command for all that reads and writes; none if that is under way and nothing is left to do here.
-    async fn exec_at_once(
+    /// Starts all that reads and writes as one command, if one draft can have it. With one that goes to a coordinator come its keys.
+    async fn start_at_once(
         &mut self,
         node: &Arc<Node>,
-        region: Region,
-        queue: Vec<Queued>,
-        watched: Vec<WatchedKey>,
-        running: Running,
-        began: &mut Instant,
-    ) -> Option<(Finished, Option<Ticket>, Running)> {
-        let coordinator = &node.coordinator;
-        let lies_there = |key: &WatchedKey| coordinator.region_of(key.db, &key.key) == region;
-        let (inside, outside): (Vec<_>, Vec<_>) = watched.into_iter().partition(lies_there);
-        if let Some(finished) = changed(node, self.session.quorum, &outside).await {
-            return Some((finished, None, running));
-        }
-        let data = queue.iter().filter(|queued| queued.is_data());
-        let task = transaction::task(
-            region.db,
-            self.session.quorum,
-            &inside,
-            data.map(Queued::data),
-        );
-        let keys = touched(task.spec, &task.args);
-        let started = coordinator.start(task);
-        if queue
-            .iter()
-            .all(|queued| queued.is_data() && queued.held.is_none())
-        {
-            queue
-                .iter()
-                .for_each(|queued| self.server.stats.ran(queued.spec, Duration::ZERO, false));
-            if let Some(rest) = self.take_started(started, keys, running, began) {
-                rest.await;
-            }
+        queue: &[Queued],
+        watched: &[WatchedKey],
+    ) -> Option<(Started, Option<TouchedKeys>)> {
+        if !fits_a_draft(queue) {
             return None;
         }
-        let (finished, ticket) = finished(started).await;
-        let Reply::Array(replies) = finished.reply else {
-            return Some((finished, ticket, running));
+        let (coordinator, quorum) = (&node.coordinator, self.session.quorum);
+        let data = || data_of(queue).map(|queued| (queued.db, queued.data()));
+        if coordinator.takes_steps(quorum) {
+            let task = transaction::task(self.session.db, quorum, watched, data());
+            return Some((
+                coordinator.start_step(task, self.session.mode, needs_more),
+                None,
+            ));
+        }
+        let region = region_of_all(node, queue)?;
+        let lies_there = |key: &WatchedKey| coordinator.region_of(key.db, &key.key) == region;
+        let (inside, outside): (Vec<_>, Vec<_>) = watched.iter().cloned().partition(lies_there);
+        if let Some(finished) = changed(node, quorum, &outside).await {
+            return Some((Started::Done(finished), None));
+        }
+        let task = transaction::task(region.db, quorum, &inside, data());
+        let keys = touched(task.spec, &task.args);
+        Some((coordinator.start(task), keys))
+    }
+
+    /// Runs the commands about the connection and this node, and puts their replies among those of the `data` commands.
+    async fn with_local_replies(
+        &mut self,
+        node: &Arc<Node>,
+        queue: Vec<Queued>,
+        data: Finished,
+    ) -> Finished {
+        let Reply::Array(replies) = data.reply else {
+            return data;
         };
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
             all.push(if queued.is_data() {
-                replies.next().unwrap_or(Reply::Nil)
+                let reply = replies.next().unwrap_or(Reply::Nil);
+                self.server
+                    .stats
+                    .ran(queued.spec, Duration::ZERO, reply.is_error());
+                reply
             } else {
                 self.run_queued(node, queued).await.0.reply
             });
         }
-        Some((
-            Finished::done(Reply::Array(all), finished.wrote),
-            ticket,
-            running,
-        ))
+        Finished {
+            reply: Reply::Array(all),
+            ..data
+        }
     }
 
     /// Runs the queued commands separately and in order. As in a pipeline, they wait for other
@@ -470,6 +451,35 @@ impl Connection {
             .ran(spec, began.elapsed(), finished.reply.is_error());
         (finished, ticket)
     }
+}
+
+fn data_of(queue: &[Queued]) -> impl Iterator<Item = &Queued> {
+    queue.iter().filter(|queued| queued.is_data())
+}
+
+/// Whether each command either runs over rows or can wait until those have run.
+fn fits_a_draft(queue: &[Queued]) -> bool {
+    queue.iter().all(|queued| {
+        // What follows a login or a change of users is checked when its turn has come.
+        let changes_rights =
+            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.has(Mark::AboutUsers);
+        let fits = || queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES);
+        !changes_rights && (queued.is_local() || fits())
+    })
+}
+
+/// The region of all keys, if its coordinator can run the commands over one draft.
+fn region_of_all(node: &Node, queue: &[Queued]) -> Option<Region> {
+    let view = node.coordinator.view.load();
+    // A node of 0.2.0 cannot copy in a draft.
+    let all_copy = || view.nodes.keys().all(|node| view.can(*node, OUTCOMES));
+    let fits =
+        |queued: &Queued| queued.names_its_keys() && (queued.spec.in_draft.is_none() || all_copy());
+    if !data_of(queue).all(fits) {
+        return None;
+    }
+    node.coordinator
+        .one_region(data_of(queue).flat_map(Queued::keys))
 }
 
 /// Takes the answers of those that wait into their places.

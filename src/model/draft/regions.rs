@@ -1,0 +1,128 @@
+//! The regions of a draft: one, or all that its source of rows lets it enter. Each region counts its own dots.
+
+use std::collections::btree_map::Entry;
+
+use super::*;
+
+/// The state of a draft that is not confined to one region.
+pub(super) struct AnyRegion {
+    /// Of each region from which a row was loaded.
+    contexts: BTreeMap<Region, DraftContext>,
+    /// Databases below this number may be selected.
+    databases: u16,
+}
+
+/// The rows that a draft changed in one region, and the last counter that it gave there.
+pub type RegionChanges = (SmallVec<[Changed; 1]>, u64);
+
+/// The context that gives the dots of a row: `only`, unless the draft has several regions.
+#[inline]
+pub(super) fn context_for<'c>(
+    any_region: &'c mut Option<AnyRegion>,
+    only: &'c mut DraftContext,
+    row: &[u8],
+) -> &'c mut DraftContext {
+    let partitions = only.partitions;
+    any_region
+        .as_mut()
+        .and_then(|any| any.contexts.get_mut(&RowKey::region_of(row, partitions)?))
+        .unwrap_or(only)
+}
+
+impl Draft<'_> {
+    /// Lets a new draft use any key of its database, and of the first `databases` ones. Its source must
+    /// [enter](RowSource::enter) their regions.
+    pub fn in_any_region(mut self, databases: u16) -> Self {
+        let contexts = BTreeMap::new();
+        self.any_region = Some(AnyRegion {
+            contexts,
+            databases,
+        });
+        self
+    }
+
+    /// Whether every key of its database is within its reach.
+    pub fn covers_all(&self) -> bool {
+        self.any_region.is_some()
+    }
+
+    /// Whether a key of its database is within its reach.
+    pub fn covers(&self, key: &[u8]) -> bool {
+        self.covers_all() || self.context.partitions.of_key(key) == self.context.region.partition
+    }
+
+    /// Whether it may select a database.
+    pub fn reaches(&self, db: Db) -> bool {
+        let databases = self.any_region.as_ref().map_or(0, |any| any.databases);
+        db == self.db() || u16::from(db.0) < databases
+    }
+
+    /// Takes keys for those of `db` from now on, if it [reaches](Draft::reaches) that. Returns whether it does.
+    pub fn select(&mut self, db: Db) -> bool {
+        let reaches = self.reaches(db);
+        if reaches {
+            self.context.region.db = db;
+        }
+        reaches
+    }
+
+    /// Does some work in a database that it [reaches](Draft::reaches), and returns to its own whatever the work selects.
+    pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
+        check!(
+            self.reaches(db),
+            "a draft works in a database beyond its reach"
+        );
+        let own = std::mem::replace(&mut self.context.region.db, db);
+        let done = work(self);
+        self.context.region.db = own;
+        done
+    }
+
+    /// The regions that are locked for it, in the order in which they were.
+    pub fn regions(&self) -> &[Region] {
+        if self.covers_all() {
+            self.row_source.entered()
+        } else {
+            std::slice::from_ref(&self.context.region)
+        }
+    }
+
+    /// Like [`Draft::finish`], for a draft [in any region](Draft::in_any_region). Leaves out regions without a change.
+    pub fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
+        let mut regions = BTreeMap::<Region, RegionChanges>::new();
+        for row in self.rows {
+            let context = context_for(&mut self.any_region, &mut self.context, &row.key);
+            if invariant::is_checking() {
+                row.check(context);
+            }
+            if row.is_changed() {
+                let (changed, counter) = regions.entry(context.region).or_default();
+                changed.push(row.finish());
+                *counter = context.counter;
+            }
+        }
+        regions
+    }
+
+    /// Enters the region of a row that is about to be loaded.
+    #[inline]
+    pub(super) fn enter_region_of(&mut self, row: &[u8]) -> Result<(), Fault> {
+        if let Some(any) = &mut self.any_region
+            && let Some(region) = RowKey::region_of(row, self.context.partitions)
+            && let Entry::Vacant(entry) = any.contexts.entry(region)
+        {
+            entry.insert(self.row_source.enter(region, self.context.moment)?);
+        }
+        Ok(())
+    }
+
+    /// The context of the region of `key`.
+    pub(super) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
+        if !self.covers_all() {
+            return Ok(self.context);
+        }
+        let head = self.head_row(key);
+        self.enter_region_of(&head)?;
+        Ok(*context_for(&mut self.any_region, &mut self.context, &head))
+    }
+}

@@ -1,0 +1,194 @@
+//! Steps: work that reads or changes rows of any regions at one moment. See rule 16 (one step).
+//!
+//! ```text
+//! lock the known regions, ascending ─▶ evaluate ─▶ one submission ─▶ release all
+//!        ▲                                │ a row of a further region: lock that too, if it is free
+//!        └─ release all, wait for it ◀────┘ it is not
+//! ```
+//!
+//! A step never waits for long while it holds a lock, so steps cannot deadlock. It starts over with all regions that it has met,
+//! so it ends. A long step of a few regions gets a [reservation](super::reservation) in each, as a long command does in one.
+
+mod held;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::held::HeldRegions;
+use super::apply::RegionDraft;
+use super::long_work::{ROW_BYTES, Stop};
+use super::{Demand, Intake, Length, Replica};
+use crate::base::id::{Db, Partition, Region};
+use crate::base::invariant::enforce;
+use crate::causality::Dot;
+use crate::model::draft::RegionChanges;
+use crate::model::{Changed, Draft, DraftContext, Fault, KeySet, View};
+use crate::storage::Ticket;
+
+/// A step of more regions keeps their locks however long it takes: reserving them all would take longer.
+const MOST_RESERVED: usize = 8;
+/// A step that has started over for so many unexpected regions locks their whole database.
+const MOST_SURPRISES: u32 = 4;
+
+/// What a step is known to need before it runs.
+pub struct StepScope<'a> {
+    /// The database in which it begins.
+    pub db: Db,
+    /// It may select the databases below this number.
+    pub databases: u16,
+    /// The regions of the keys that it names.
+    pub regions: BTreeSet<Region>,
+    /// Those keys, and its length.
+    pub demand: Demand<'a>,
+    /// The wall time, which is read once those regions are locked.
+    pub now: &'a dyn Fn() -> u64,
+}
+
+/// A step that is in memory and on its way to the disk.
+#[derive(Debug, Clone, Copy)]
+pub struct StepCommit {
+    /// One of the regions that it changed, with the last dot there. All others are in the same submission.
+    pub last: (Region, Dot),
+    /// Wait for it with [`Committer::wait`](crate::storage::Committer::wait).
+    pub ticket: Ticket,
+}
+
+impl Replica {
+    /// Reads any keys of a database at one moment. `read` may be started over.
+    pub fn view_step<T, E: From<Fault>>(
+        &self,
+        scope: StepScope,
+        mut read: impl FnMut(&mut View) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let (region, now) = (first_region(scope.db), scope.now);
+        self.holding(scope, |held| {
+            self.look_at_rows(held, region, now(), &mut read)
+        })
+    }
+
+    /// Runs `change` over a draft of any keys, and commits all that it changed or nothing. `change` may be started over, and
+    /// only its last draft counts.
+    pub fn update_step<T, E: From<Fault>>(
+        &self,
+        scope: StepScope,
+        mut change: impl FnMut(&mut Draft) -> Result<T, E>,
+    ) -> Result<(T, Option<StepCommit>), E> {
+        let (db, databases, now) = (scope.db, scope.databases, scope.now);
+        self.holding(scope, |held| {
+            loop {
+                // Dots come from the regions that the draft enters.
+                let context = DraftContext {
+                    region: first_region(db),
+                    partitions: self.partitions,
+                    moment: self.stamps.tick(now()),
+                    actor: self.actor(),
+                    counter: 0,
+                    forgot: 0,
+                };
+                let mut draft = Draft::new(held, &self.sealer, context).in_any_region(databases);
+                let answer = change(&mut draft);
+                let unissued = draft.names_unissued();
+                let changes = draft.finish_regions();
+                if let Some(state) = held.states.values().next() {
+                    self.identity.refuse_unissued(state, || unissued)?;
+                }
+                let answer = answer?;
+                if changes.is_empty() {
+                    return Ok((answer, None));
+                }
+                self.admit_step(held, &changes)?;
+                if held.take_dots(&changes) {
+                    return Ok((answer, self.commit_step(held, changes)?));
+                }
+            }
+        })
+    }
+
+    /// Does `work` while it holds all regions that it uses. Work that was stopped must change nothing.
+    fn holding<T, E: From<Fault>>(
+        &self,
+        scope: StepScope,
+        mut work: impl FnMut(&mut HeldRegions) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let (mut regions, mut demand, mut surprises) = (scope.regions, scope.demand, 0);
+        loop {
+            if regions.len() > MOST_RESERVED {
+                demand.length = Length::Any;
+            }
+            let mut held = HeldRegions::new(self, demand);
+            let locked = regions.iter().try_for_each(|region| held.hold(*region));
+            let done = locked.map_err(E::from).and_then(|()| work(&mut held));
+            let (stopped, contended) = (held.stopped(), held.contended);
+            match stopped {
+                None if contended.is_none() => return done,
+                None => {}
+                Some(Stop::Long) => demand.length = Length::Long,
+                Some(Stop::Strayed) => demand.keys = &KeySet::all,
+                Some(Stop::NoMemory) => return Err(Fault::NoMemory.into()),
+            }
+            regions.extend(held.states.keys());
+            drop(held);
+            if let Some(region) = contended {
+                surprises += u32::from(regions.insert(region));
+                if surprises >= MOST_SURPRISES {
+                    let all = self.partitions.iter();
+                    regions.extend(all.map(|partition| Region {
+                        partition,
+                        ..region
+                    }));
+                }
+                drop(self.regions.lock_for(region, demand.keys)?);
+            }
+        }
+    }
+
+    /// The last checks before a step commits.
+    fn admit_step(
+        &self,
+        held: &mut HeldRegions,
+        changes: &BTreeMap<Region, RegionChanges>,
+    ) -> Result<(), Fault> {
+        let rows = || changes.values().flat_map(|(changed, _)| changed);
+        let bytes_of = |row: &Changed| row.after.texts().map(|text| text.weight()).sum::<usize>();
+        let (count, bytes) = (rows().count(), rows().map(bytes_of).sum::<usize>());
+        held.spend(count + bytes / ROW_BYTES)?;
+        held.effort.prepare_commit(count)?;
+        // A command may have ignored the error that stopped it.
+        if held.stopped().is_some() || held.contended.is_some() {
+            return Err(Fault::Stopped);
+        }
+        self.intake.check_takes(Intake::Removals)?;
+        changes
+            .values()
+            .try_for_each(|(changed, _)| self.intake.check_changed(changed))
+    }
+
+    fn commit_step(
+        &self,
+        held: &mut HeldRegions,
+        mut changes: BTreeMap<Region, RegionChanges>,
+    ) -> Result<Option<StepCommit>, Fault> {
+        let mut drafts: Vec<RegionDraft> = Vec::with_capacity(changes.len());
+        let mut last = None;
+        for (region, state) in &mut held.states {
+            if let Some((changed, counter)) = changes.remove(region) {
+                state.effort.begin_commit();
+                last = Some((*region, state.dot(counter)));
+                drafts.push((&mut **state, *region, (changed, counter)));
+            }
+        }
+        enforce!(
+            changes.is_empty(),
+            "a step changes a region that it does not hold"
+        );
+        let ticket = self.commit_together(drafts)?;
+        Ok(last.map(|last| StepCommit { last, ticket }))
+    }
+}
+
+/// Stands for a database where only that matters.
+fn first_region(db: Db) -> Region {
+    Region {
+        db,
+        partition: Partition(0),
+    }
+}

@@ -1,0 +1,225 @@
+//! The regions that a step holds, as one source of rows. A region is locked when its first row is asked for.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::MOST_RESERVED;
+use crate::base::budget::Budget;
+use crate::base::id::{Db, Region};
+use crate::causality::text::Paged;
+use crate::causality::{Cell, Clock, Moment, Text};
+use crate::model::compact::CompactLimits;
+use crate::model::draft::RegionChanges;
+use crate::model::look::RowPage;
+use crate::model::view::{CellScroll, KeyUsage};
+use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
+use crate::replica::cache::row_cache::RegionRows;
+use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
+use crate::replica::reservation::Access;
+use crate::replica::{Demand, Length, Replica};
+
+/// Locks or reservations, never both: a reservation needs its region's lock to end.
+pub(super) struct HeldRegions<'a> {
+    replica: &'a Replica,
+    demand: Demand<'a>,
+    pub states: BTreeMap<Region, Access<'a>>,
+    entered: Vec<Region>,
+    /// How many of those are noted as held by long work.
+    noted: usize,
+    /// The work and the memory of the whole step.
+    pub effort: Effort,
+    /// A region that could not be had: the step must start over.
+    pub contended: Option<Region>,
+}
+
+impl<'a> HeldRegions<'a> {
+    pub fn new(replica: &'a Replica, demand: Demand<'a>) -> Self {
+        let mut effort = Effort::default();
+        effort.allow_stops(demand.length == Length::Unknown, demand.may_refuse);
+        HeldRegions {
+            replica,
+            // Each region would claim the growth of the whole thread.
+            demand: Demand {
+                may_refuse: false,
+                ..demand
+            },
+            states: BTreeMap::new(),
+            entered: Vec::new(),
+            noted: 0,
+            effort,
+            contended: None,
+        }
+    }
+
+    /// Locks or reserves a region, unless that is done.
+    pub fn hold(&mut self, region: Region) -> Result<(), Fault> {
+        if self.states.contains_key(&region) {
+            return Ok(());
+        }
+        let Some(state) = self.acquire(region) else {
+            self.contended.get_or_insert(region);
+            return Err(Fault::Stopped);
+        };
+        self.replica.intake.check_stored(&state)?;
+        self.states.insert(region, state);
+        self.entered.push(region);
+        Ok(())
+    }
+
+    fn acquire(&self, region: Region) -> Option<Access<'a>> {
+        let (replica, Demand { keys, length, .. }) = (self.replica, self.demand);
+        let in_order = self
+            .states
+            .last_key_value()
+            .is_none_or(|(last, _)| *last < region);
+        if self.states.is_empty() || length == Length::Long {
+            // If a script keeps it busy, the wait before the next start reports that.
+            return in_order.then(|| replica.access(region, self.demand).ok())?;
+        }
+        let mut state = replica.regions.lock_further(region, keys, in_order)?;
+        state.effort.allow_stops(length == Length::Unknown, false);
+        Some(Access::Locked(state))
+    }
+
+    /// Why the step has to start over, apart from a contended region.
+    pub fn stopped(&self) -> Option<Stop> {
+        let of_regions = || {
+            self.states
+                .values()
+                .find_map(|state| state.effort.stopped())
+        };
+        self.effort.stopped().or_else(of_regions)
+    }
+
+    /// Whether a draft may have its dots in every region. If not, they are set aside, and it has to be made again.
+    pub fn take_dots(&mut self, changes: &BTreeMap<Region, RegionChanges>) -> bool {
+        let mut has_all = true;
+        for (region, state) in &mut self.states {
+            has_all &= changes
+                .get(region)
+                .is_none_or(|(_, last)| state.take_dots(*last));
+        }
+        has_all
+    }
+
+    /// Counts rows of any region. A step may be long although it is short in each: others then wait for it without a thread.
+    pub fn spend(&mut self, rows: usize) -> Result<(), Fault> {
+        let long_work = &self.replica.long_work;
+        self.effort.spend(rows, long_work)?;
+        let share = self.effort.rows() / self.entered.len().clamp(1, MOST_RESERVED);
+        while long_work.is_long(share)
+            && let Some(state) = self
+                .entered
+                .get(self.noted)
+                .and_then(|it| self.states.get(it))
+        {
+            self.noted += 1;
+            state.effort.hold_region(long_work, self.noted == 1);
+        }
+        Ok(())
+    }
+
+    fn state(&mut self, region: Region) -> Result<&Access<'a>, Fault> {
+        self.hold(region)?;
+        self.states.get(&region).ok_or(Fault::Stopped)
+    }
+
+    fn rows_around(&mut self, row: &[u8]) -> Result<RegionRows<'_>, Fault> {
+        let replica = self.replica;
+        let region = RowKey::region_of(row, replica.partitions).filter(|it| replica.knows(*it));
+        let region = region.ok_or_else(|| Fault::Store("a row key of no region".into()))?;
+        Ok(replica.rows(self.state(region)?))
+    }
+}
+
+impl RowSource for HeldRegions<'_> {
+    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.spend(1)?;
+        self.rows_around(row)?.head(row)
+    }
+
+    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        let page = self.rows_around(from)?.range(from, to, limit)?;
+        self.spend(page.0.len()).map(|()| page)
+    }
+
+    fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        let page = self.rows_around(from)?.range_back(from, to, limit)?;
+        self.spend(page.0.len()).map(|()| page)
+    }
+
+    fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+        self.rows_around(kin)?.outermost(kin, last)
+    }
+
+    fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
+        self.rows_around(row)?.rank(row)
+    }
+
+    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        self.rows_around(kin)?.at_rank(kin, rank)
+    }
+
+    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+        self.rows_around(from)?.scroll(from, to)
+    }
+
+    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+        self.rows_around(from)?.scroll_back(from, to)
+    }
+
+    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.spend(1 + range.len() / ROW_BYTES)?;
+        self.replica.pages.read(paged, range)
+    }
+
+    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+        self.replica.pages.open(paged)
+    }
+
+    fn text_sizes(&self) -> TextSizes {
+        self.replica.pages.sizes()
+    }
+
+    fn budget(&self) -> Option<Arc<Budget>> {
+        Some(self.replica.pages.budget().clone())
+    }
+
+    fn clock(&self, head: &[u8]) -> Clock {
+        let region = RowKey::region_of(head, self.replica.partitions);
+        let state = region.and_then(|region| self.states.get(&region));
+        state.map(|state| state.clock.clone()).unwrap_or_default()
+    }
+
+    fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
+        let replica = self.replica;
+        Ok(replica.draft_context(self.state(region)?, region, moment))
+    }
+
+    fn entered(&self) -> &[Region] {
+        &self.entered
+    }
+
+    fn chance(&mut self) -> u64 {
+        self.replica.row_cache.chance()
+    }
+
+    fn stream_block(&self) -> u64 {
+        self.replica.row_cache.stream_block()
+    }
+
+    fn compact_limits(&self) -> CompactLimits {
+        self.replica.row_cache.compact_limits()
+    }
+
+    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+        self.replica.access_stats().of(db, key, now)
+    }
+
+    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
+        self.replica.access_stats().restore(db, key, now, usage);
+    }
+}

@@ -1,0 +1,193 @@
+//! Commands, transactions and scripts as one step over any keys and databases, on a node that is the whole cluster. See
+//! rule 16 (one step).
+//!
+//! What cannot be one step has changed nothing by the time that is known, and its caller says how it runs instead.
+
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::base::headroom::HEADROOM;
+use crate::base::id::{Db, Region};
+use crate::base::limits::MAX_KEY_BYTES;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::session::{ClientMode, Quorum};
+use crate::commands::core::spec::Handler;
+use crate::commands::{Call, CommandError};
+use crate::model::KeySet;
+use crate::replica::{Demand, StepScope};
+use crate::replication::pubsub::events::Noted;
+use crate::replication::scripts::{script, transaction};
+use crate::replication::trace::{self, Step};
+use crate::replication::{Coordinator, Finished, Started, Task, WriteCommand};
+
+/// The rows of more keys would leave the processor's cache before they are used.
+const MOST_PREFETCHED: usize = 256;
+
+impl Coordinator {
+    /// Whether work on any keys can be one step here. A report is about one partition.
+    pub fn takes_steps(&self, quorum: Quorum) -> bool {
+        self.view.load().is_sole_everywhere() && !quorum.report
+    }
+
+    /// Starts a task as one step, or `otherwise`.
+    pub fn start_step(
+        self: &Arc<Self>,
+        task: Task,
+        mode: ClientMode,
+        otherwise: impl FnOnce(Task) -> Started + Send + 'static,
+    ) -> Started {
+        // A change of owners waits for all work that holds an earlier view.
+        let _view = self.view.load();
+        if !self.takes_steps(task.quorum) {
+            return otherwise(task);
+        }
+        let calls = transaction::calls_of(&task);
+        let Some(regions) = self.named_regions(&calls) else {
+            return otherwise(task);
+        };
+        let keys = LazyCell::new(|| self.key_set(&task));
+        let keys = || KeySet::clone(&keys);
+        if self.is_held_up(&task, &regions, &keys) {
+            let (this, keys, task) = (self.clone(), keys(), task.clone());
+            return Started::Later(Box::pin(async move {
+                match this.await_regions(&task, &regions, &keys).await {
+                    Ok(()) => this.finish(this.start_step(task, mode, otherwise)).await,
+                    Err(busy) => busy.into(),
+                }
+            }));
+        }
+        let now = self.env.now_ms();
+        // A script notes the keys that it really uses.
+        for (db, call) in calls.iter().filter(|(_, call)| !script::is(call.spec)) {
+            self.note_use(*db, call, now);
+        }
+        let is_command = !transaction::is(task.spec) && !script::is(task.spec);
+        if is_command {
+            self.replica
+                .look_at(task.db, self.keys_of(&task).take(MOST_PREFETCHED));
+        }
+        let scope = StepScope {
+            db: task.db,
+            databases: if mode == ClientMode::Cluster {
+                0
+            } else {
+                self.databases
+            },
+            regions,
+            demand: Demand {
+                keys: &keys,
+                length: self.length_of(&task),
+                may_refuse: true,
+            },
+            now: &|| self.env.now_ms(),
+        };
+        match self.run_step(&task, scope) {
+            Err(CommandError::Hindered(Obstacle::OtherRegion, _)) => otherwise(task.clone()),
+            // Key by key and page by page it may fit, and a large `DEL` must not be refused.
+            Err(CommandError::Hindered(Obstacle::NoMemory, _)) if is_command => {
+                otherwise(task.clone())
+            }
+            started => started.unwrap_or_else(|error| Started::Done(error.into())),
+        }
+    }
+
+    /// The regions of the keys that commands name; `None` if a key is too long.
+    fn named_regions(&self, calls: &[(Db, Call)]) -> Option<BTreeSet<Region>> {
+        let keys = calls
+            .iter()
+            .flat_map(|(db, call)| call.keys().map(move |key| (*db, key)));
+        // A script without keys names the empty one. If that is really used, it is locked then.
+        keys.filter(|(_, key)| !key.is_empty())
+            .map(|(db, key)| (key.len() <= MAX_KEY_BYTES).then(|| self.region_of(db, key)))
+            .collect()
+    }
+
+    /// Whether a step would keep its thread waiting: for an export to begin, for a slow script, or for long work.
+    fn is_held_up(
+        &self,
+        task: &Task,
+        regions: &BTreeSet<Region>,
+        keys: &impl Fn() -> KeySet,
+    ) -> bool {
+        let (running, long_work) = (&self.scripts.running, self.replica.long_work());
+        self.feeds.gate.is_closed() && matches!(task.spec.in_step(), Handler::Write(_))
+            || running
+                .holding_one_of(|held| regions.contains(&held))
+                .is_some()
+            || regions.iter().any(|region| long_work.holds(*region, keys))
+    }
+
+    /// Waits without a thread until a step is no longer held up.
+    async fn await_regions(
+        &self,
+        task: &Task,
+        regions: &BTreeSet<Region>,
+        keys: &KeySet,
+    ) -> Result<(), CommandError> {
+        while self.is_held_up(task, regions, &|| keys.clone()) {
+            self.feeds.gate.pass().await;
+            for region in regions {
+                self.scripts.running.wait_for(*region).await?;
+                self.await_keys(*region, || keys.clone()).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn run_step(&self, task: &Task, scope: StepScope) -> Result<Started, CommandError> {
+        if let Some(first) = scope.regions.first() {
+            trace::note(Step::Coordinates(first.partition));
+        }
+        match task.spec.in_step() {
+            Handler::Write(write) => self.write_step(task, write, scope),
+            Handler::Read(read) => {
+                let reply = self
+                    .replica
+                    .view_step(scope, |view| read(&task.call(), view))?;
+                trace::note(Step::Evaluated);
+                // The reply shares its values with the cache, and takes their memory only when it is encoded.
+                if HEADROOM.is_limited() {
+                    HEADROOM.check(reply.memory())?;
+                }
+                Ok(Started::Done(reply.into()))
+            }
+            _ => Err(Obstacle::OtherRegion.into()),
+        }
+    }
+
+    fn write_step(
+        &self,
+        task: &Task,
+        command: WriteCommand,
+        scope: StepScope,
+    ) -> Result<Started, CommandError> {
+        let mut noted = Noted::default();
+        let done = self.replica.update_step(scope, |draft| {
+            trace::note(Step::Locked);
+            let reply = self.change(&task.call(), command, draft, &mut noted);
+            reply.map(|reply| {
+                (
+                    reply,
+                    draft.changed_collections().cloned().collect::<Vec<_>>(),
+                )
+            })
+        });
+        let ((reply, changed), commit) = done.inspect_err(|_| self.discard(&mut noted))?;
+        self.tell_of(noted);
+        let Some(commit) = commit else {
+            return Ok(Started::Done(Finished::done(reply, None)));
+        };
+        trace::note(Step::Tells(0));
+        let started = Started::Committed(Finished::done(reply, Some(commit.last)), commit.ticket);
+        Ok(self.waiters.serving_changed(task, changed, started))
+    }
+
+    /// Notes the use of a command's keys, for `OBJECT IDLETIME` and `OBJECT FREQ`.
+    pub(in crate::replication) fn note_use(&self, db: Db, call: &Call, now: u64) {
+        if !call.spec.only_looks {
+            let stats = self.replica.access_stats();
+            call.keys().for_each(|key| stats.note(db, key, now));
+        }
+    }
+}

@@ -1,0 +1,376 @@
+//! A single node does transactions, scripts and commands as one step, whatever keys and databases they use: under
+//! contention of several threads, and when it is killed.
+
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::thread::scope;
+
+use redynamo::base::rng::Rng;
+
+use super::process::{Cluster, Node, eventually};
+use super::wire::{Value, Wire, request};
+
+const CLIENTS: u64 = 6;
+const ROUNDS: usize = 150;
+const ACCOUNTS: u64 = 8;
+
+fn requests<L: AsRef<str>>(lines: &[L]) -> Vec<Vec<u8>> {
+    let encode = |line: &L| request(&line.as_ref().split(' ').collect::<Vec<_>>());
+    lines.iter().map(encode).collect()
+}
+
+fn transaction<L: AsRef<str>>(lines: &[L]) -> Vec<Vec<u8>> {
+    [requests(&["MULTI"]), requests(lines), requests(&["EXEC"])].concat()
+}
+
+fn exec<L: AsRef<str>>(wire: &mut Wire, lines: &[L]) -> Value {
+    wire.pipeline(&transaction(lines)).pop().unwrap()
+}
+
+fn number(value: &Value) -> i64 {
+    match value {
+        Value::Nil => 0,
+        Value::Int(number) => *number,
+        text => text.text().parse().unwrap(),
+    }
+}
+
+fn sum(values: &Value) -> i64 {
+    values.items().iter().map(number).sum()
+}
+
+fn accounts() -> String {
+    let names: Vec<_> = (0..ACCOUNTS).map(|n| format!("account:{n}")).collect();
+    names.join(" ")
+}
+
+fn two_accounts(rng: &mut Rng) -> [String; 2] {
+    let first = rng.below(ACCOUNTS);
+    [first, (first + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS].map(|n| format!("account:{n}"))
+}
+
+/// Has several clients play `round` at once, again and again.
+fn contend(node: &Node, round: impl Fn(&mut Wire, &mut Rng) + Sync) {
+    let (start, round) = (&Barrier::new(CLIENTS as usize), &round);
+    scope(|threads| {
+        for client in 0..CLIENTS {
+            let (mut wire, mut rng) = (node.wire(), Rng::new(client));
+            threads.spawn(move || {
+                start.wait();
+                (0..ROUNDS).for_each(|_| round(&mut wire, &mut rng));
+            });
+        }
+    });
+}
+
+#[test]
+fn transfers_between_accounts_never_change_their_sum() {
+    let cluster = Cluster::of(1, &[]);
+    contend(&cluster.nodes[0], |wire, rng| {
+        let [from, to] = two_accounts(rng);
+        exec(wire, &[format!("DECR {from}"), format!("INCR {to}")]);
+        wire.say(&format!("WATCH {from} {to}"));
+        let both = wire.say(&format!("MGET {from} {to}"));
+        let [less, more] = [number(&both.items()[0]) - 3, number(&both.items()[1]) + 3];
+        exec(
+            wire,
+            &[format!("SET {from} {less}"), format!("SET {to} {more}")],
+        );
+        assert_eq!(sum(&wire.say(&format!("MGET {}", accounts()))), 0);
+    });
+}
+
+/// Each script locks its regions in another order, so they have to start over rather than wait for each other.
+#[test]
+fn scripts_with_undeclared_keys_in_two_databases_are_isolated_and_run_once() {
+    const SCRIPT: &str = "
+        redis.call('TIME')
+        redis.call('DECR', ARGV[1])
+        redis.call('SELECT', 1)
+        redis.call('INCR', ARGV[2])
+        local sum = 0
+        for db = 0, 1 do
+            redis.call('SELECT', db)
+            for n = 0, 7 do sum = sum + (redis.call('GET', 'account:' .. n) or 0) end
+        end
+        return sum";
+    let cluster = Cluster::of(1, &[]);
+    contend(&cluster.nodes[0], |wire, rng| {
+        let [from, to] = two_accounts(rng);
+        assert_eq!(wire.call(&["EVAL", SCRIPT, "0", &from, &to]), Value::Int(0));
+    });
+    let debts = cluster.nodes[0].wire().say(&format!("MGET {}", accounts()));
+    assert_eq!(sum(&debts), -(CLIENTS as i64 * ROUNDS as i64));
+}
+
+#[test]
+fn what_commands_move_is_always_in_exactly_one_place() {
+    let cluster = Cluster::of(1, &[]);
+    let fill = [
+        "RPUSH todo 1 2 3 4 5",
+        "SADD red a",
+        "HSET inbox a 1 b 2",
+        "SET token t",
+    ];
+    exec(&mut cluster.nodes[0].wire(), &fill);
+    let moves: [&[&str]; 8] = [
+        &["LMOVE todo doing LEFT RIGHT"],
+        &["BRPOPLPUSH doing todo 0.001"],
+        &["SMOVE red blue a"],
+        &["SMOVE blue red a"],
+        &["RENAME inbox working"],
+        &["RENAME working inbox"],
+        &["MOVE token 1"],
+        &["SELECT 1", "MOVE token 0", "SELECT 0"],
+    ];
+    let counts = [
+        "LLEN todo",
+        "LLEN doing",
+        "SCARD red",
+        "SCARD blue",
+        "HLEN inbox",
+        "HLEN working",
+        "EXISTS token",
+        "SELECT 1",
+        "EXISTS token",
+        "SELECT 0",
+    ];
+    contend(&cluster.nodes[0], |wire, rng| {
+        wire.pipeline(&requests(rng.pick(&moves).unwrap()));
+        let counts = exec(wire, &counts);
+        let both =
+            |(one, other): (usize, usize)| counts.items()[one].int() + counts.items()[other].int();
+        assert_eq!([(0, 1), (2, 3), (4, 5), (6, 8)].map(both), [5, 1, 2, 1]);
+    });
+}
+
+#[test]
+fn a_watched_key_of_another_database_stops_the_transaction() {
+    let cluster = Cluster::of(1, &[]);
+    let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    for (db, expected) in [(0, Value::Many(vec![Value::Int(1)])), (3, Value::Nil)] {
+        wire.pipeline(&requests(&["SELECT 3", "WATCH k", "SELECT 0"]));
+        other.pipeline(&requests(&[&format!("SELECT {db}"), "SET k v"]));
+        assert_eq!(exec(&mut wire, &["INCR runs"]), expected);
+    }
+    assert_eq!(wire.say("GET runs"), "1".into());
+}
+
+/// The command reserves both keys, and is evaluated again whenever a neighbour has taken the dots that it counted on.
+#[test]
+fn a_large_rename_appears_at_once_while_its_regions_take_other_writes() {
+    const MEMBERS: i64 = 9_000;
+    let mut cluster = Cluster::of(1, &[]);
+    let node = &mut cluster.nodes[0];
+    let members: Vec<_> = (0..MEMBERS).map(|n| format!("{n} m{n}")).collect();
+    let [mut renamer, mut reader, mut neighbour] = [(); 3].map(|()| node.wire());
+    renamer.say(&format!("ZADD {{a}} {}", members.join(" ")));
+    let (renamed, mut written) = (AtomicI64::new(0), 0);
+    scope(|threads| {
+        threads.spawn(|| {
+            let replies = ["{a} {b}", "{b} {a}", "{a} {b}"]
+                .map(|keys| renamer.try_call(&["RENAME", &keys[..3], &keys[4..]]).ok());
+            renamed.store(1, Ordering::Relaxed);
+            assert_eq!(replies, [(); 3].map(|()| Some("OK".into())));
+        });
+        threads.spawn(|| {
+            while renamed.load(Ordering::Relaxed) == 0 {
+                let sizes = exec(&mut reader, &["ZCARD {a}", "ZCARD {b}"]);
+                assert!(
+                    sum(&sizes) == MEMBERS && sizes.items().contains(&Value::Int(0)),
+                    "{sizes:?}"
+                );
+            }
+        });
+        while renamed.load(Ordering::Relaxed) == 0 {
+            written += 2;
+            assert_eq!(
+                sum(&exec(&mut neighbour, &["INCR {a}n", "INCR {b}n"])),
+                written
+            );
+        }
+    });
+    node.kill();
+    let mut wire = node.serve().wire();
+    assert_eq!(sum(&wire.say("MGET {a}n {b}n")), written);
+    assert_eq!(wire.say("ZRANGE {b} 0 -1").items().len() as i64, MEMBERS);
+    assert_eq!(wire.say("EXISTS {a}"), Value::Int(0));
+}
+
+#[test]
+fn a_kill_leaves_every_transaction_whole_or_absent() {
+    let mut cluster = Cluster::of(1, &[]);
+    let node = &mut cluster.nodes[0];
+    let keys: Vec<_> = (0..1_000).map(|n| format!("key:{n}")).collect();
+    let lines: Vec<_> = keys.iter().map(|key| format!("INCR {key}")).collect();
+    let script =
+        "for n = 0, 999 do redis.call('INCR', 'key:' .. n) end return {redis.call('GET', 'key:0')}";
+    let steps = [transaction(&lines), vec![request(&["EVAL", script, "0"])]];
+    let acknowledged = AtomicI64::new(0);
+    for _ in 0..5 {
+        let enough = acknowledged.load(Ordering::Relaxed) + 3;
+        scope(|threads| {
+            for step in &steps {
+                let (mut wire, acknowledged) = (node.wire(), &acknowledged);
+                threads.spawn(move || {
+                    while wire.send(&step.concat()).is_ok()
+                        && let Ok(replies) = step
+                            .iter()
+                            .map(|_| wire.read())
+                            .collect::<Result<Vec<_>, _>>()
+                    {
+                        acknowledged.fetch_max(
+                            number(&replies[step.len() - 1].items()[0]),
+                            Ordering::Relaxed,
+                        );
+                    }
+                });
+            }
+            eventually("some steps are done", || {
+                acknowledged.load(Ordering::Relaxed) >= enough
+            });
+            node.kill();
+        });
+        let values = node.serve().wire().say(&format!("MGET {}", keys.join(" ")));
+        let mut values: Vec<_> = values.items().iter().map(number).collect();
+        values.dedup();
+        assert!(
+            matches!(values[..], [all] if all >= acknowledged.load(Ordering::Relaxed)),
+            "{values:?}"
+        );
+    }
+}
+
+/// The same commands run one by one in one database, and as long transactions in another, over collections that are large
+/// enough for pages, ranks and range tombstones.
+#[test]
+fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
+    const TEMPLATES: &[&str] = &[
+        "RPUSH l# N N N N",
+        "LPUSH l# N N N",
+        "LPOP l#",
+        "RPOP l#",
+        "LPOP l# 5",
+        "LINDEX l# N",
+        "LSET l# N N",
+        "LRANGE l# N N",
+        "LINSERT l# BEFORE N N",
+        "LREM l# 1 N",
+        "LTRIM l# 1 -2",
+        "LMOVE l# l# LEFT RIGHT",
+        "ZADD z# N mN N mN N mN N mN",
+        "ZINCRBY z# N mN",
+        "ZREM z# mN",
+        "ZPOPMIN z#",
+        "ZPOPMAX z# 2",
+        "ZRANK z# mN",
+        "ZRANGE z# N N",
+        "ZREVRANGEBYSCORE z# N -inf LIMIT 2 3",
+        "ZCOUNT z# N N",
+        "ZREMRANGEBYRANK z# 90 91",
+        "ZRANGE z# N +inf BYSCORE LIMIT 0 4",
+        "ZADD l# 1 wrong",
+        "HINCRBY h# fN 1",
+        "HDEL h# fN",
+        "HLEN h#",
+    ];
+    const RARE: &[&str] = &[
+        "COPY l2 l# REPLACE",
+        "COPY z2 z# REPLACE",
+        "RENAME z# z#",
+        "DEL h#",
+        "ZUNIONSTORE z# 2 z# z2",
+    ];
+    let cluster = Cluster::of(1, &[]);
+    let (mut separate, mut together) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    together.say("SELECT 1");
+    let mut compare = |lines: &[String]| {
+        let replies = exec(&mut together, lines);
+        assert_eq!(replies.items().len(), lines.len());
+        for (line, reply) in lines.iter().zip(replies.items()) {
+            assert_eq!(*reply, separate.say(line), "{line}");
+        }
+    };
+    let fill = |n| {
+        [
+            format!("RPUSH l{} {n}", n % 3),
+            format!("ZADD z{} {1} m{1}", n % 3, n / 3),
+        ]
+    };
+    compare(&(0..1_200).flat_map(fill).collect::<Vec<_>>());
+    let mut rng = Rng::new(1);
+    for length in [5, 30, 1_500, 100, 1_500, 300] {
+        let draw = |_| {
+            let templates = if rng.chance(0.003) { RARE } else { TEMPLATES };
+            let words = rng
+                .pick(templates)
+                .unwrap()
+                .split(' ')
+                .map(|word| match word {
+                    "N" | "mN" | "fN" => word.replace('N', &rng.below(400).to_string()),
+                    _ => word.replace('#', &rng.below(2).to_string()),
+                });
+            words.collect::<Vec<_>>().join(" ")
+        };
+        compare(&(0..length).map(draw).collect::<Vec<_>>());
+    }
+    // Replies of this length are read while they are sent, here after the transaction has deleted their key.
+    let members: Vec<_> = (0..5_000).map(|n| format!("{n} m{n}")).collect();
+    compare(&[format!("ZADD long {}", members.join(" "))]);
+    let reads = [
+        "ZRANGE long 0 -1",
+        "ZADD long 77 new 9999 m3 -1 m4",
+        "ZREM long m9",
+        "ZRANGE long 0 -1",
+        "ZREVRANGE long 0 -1",
+        "DEL long",
+    ];
+    compare(&reads.map(String::from));
+}
+
+#[test]
+fn a_client_that_waits_for_an_undeclared_key_sees_only_what_the_script_leaves() {
+    let cluster = Cluster::of(1, &[]);
+    let (mut waiter, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    waiter.say("SELECT 2");
+    waiter
+        .send(&request(&["BRPOPLPUSH", "wait", "active", "0"]))
+        .unwrap();
+    eventually("it waits", || {
+        wire.say("INFO clients")
+            .text()
+            .contains("total_blocking_keys:1")
+    });
+    let script = "redis.call('SELECT', 2) redis.call('RPUSH', 'wait', 'kept', 'taken back') redis.call('SET', 'other', 1) \
+                  return redis.call('RPOP', 'wait')";
+    assert_eq!(wire.call(&["EVAL", script, "0"]), "taken back".into());
+    assert_eq!(waiter.read().unwrap(), "kept".into());
+}
+
+#[test]
+fn commands_in_a_step_see_subscribers_and_settings_as_others_do() {
+    let cluster = Cluster::of(1, &[]);
+    let (mut subscriber, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    subscriber.say("PSUBSCRIBE news.*");
+    let script = "redis.call('SET', KEYS[1], 1) return redis.call('PUBLISH', 'news.today', 'set')";
+    assert_eq!(wire.call(&["EVAL", script, "1", "k"]), Value::Int(1));
+    let refused = wire.say("DEBUG OBJECT k");
+    assert!(refused.is_error());
+    assert_eq!(exec(&mut wire, &["DEBUG OBJECT k"]).items(), [refused]);
+}
+
+#[test]
+fn an_endless_script_holds_only_the_regions_that_it_has_used() {
+    let cluster = Cluster::of(1, &["--busy-reply-threshold", "100"]);
+    let (mut caught, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+    let script = "redis.call('GET', 'a') redis.call('GET', 'b') while true do end";
+    caught.send(&request(&["EVAL", script, "0"])).unwrap();
+    eventually("it is busy", || wire.say("GET b").is_error());
+    assert!(wire.say("MSET c 1 a 1").error().starts_with("BUSY"));
+    let other = "redis.call('SET', 'c', 1) redis.pcall('SET', 'b', 1)";
+    assert!(wire.call(&["EVAL", other, "0"]).error().starts_with("BUSY"));
+    assert_eq!(wire.say("MSETNX c 2 d 2"), Value::Int(1));
+    assert_eq!(wire.say("SCRIPT KILL"), "OK".into());
+    assert!(caught.read().unwrap().error().contains("killed by user"));
+    assert_eq!(wire.say("EXISTS a b"), Value::Int(0));
+}
