@@ -344,7 +344,13 @@ mod tests {
             .collect();
         let mut session = Session::new(1, "127.0.0.1:5".into(), String::new(), true);
         let (called, before) = (server.lookup(&mut args), server.now_ms());
-        let (started, _) = server.start(&server.node(), &mut session, called, args, None);
+        let (started, _) = server.start(
+            &server.node(),
+            &mut session,
+            called,
+            args,
+            &Default::default(),
+        );
         assert!(
             matches!(started, Started::Later(_)),
             "it is answered when that is over"

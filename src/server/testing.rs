@@ -142,7 +142,13 @@ pub fn run(server: &Arc<Server>, command: &str) -> Reply {
         .collect();
     let mut session = Session::new(1, "127.0.0.1:5".into(), String::new(), true);
     let called = server.lookup(&mut args);
-    let (started, spec) = server.start(&server.node(), &mut session, called, args, None);
+    let (started, spec) = server.start(
+        &server.node(),
+        &mut session,
+        called,
+        args,
+        &Default::default(),
+    );
     let reply = match started {
         Started::Done(finished) | Started::Committed(finished, _) => finished.reply,
         Started::Later(_) | Started::Replicating(_) => panic!("{command} needs others"),

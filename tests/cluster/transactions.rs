@@ -53,7 +53,13 @@ fn a_transaction_sent_to_any_node_is_done_as_one() {
 #[test]
 fn a_transaction_within_a_slot_stays_isolated_when_it_copies() {
     let cluster = Cluster::of(3, &[]);
-    let lines = ["MULTI", "INCR {t}a", "COPY {t}a {t}b REPLACE", "GET {t}b", "EXEC"];
+    let lines = [
+        "MULTI",
+        "INCR {t}a",
+        "COPY {t}a {t}b REPLACE",
+        "GET {t}b",
+        "EXEC",
+    ];
     let requests = &lines.map(|line| request(&line.split(' ').collect::<Vec<_>>()));
     scope(|threads| {
         for mut wire in cluster.nodes.iter().map(|node| node.wire()) {
