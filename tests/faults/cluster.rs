@@ -92,6 +92,16 @@ impl Cluster {
         self.nodes.len()
     }
 
+    /// Kills the nodes at these places. Each moves to the place and address before it, and the first to the last.
+    pub fn rotate_addresses(&mut self, places: &[usize]) {
+        places.iter().for_each(|at| self.nodes[*at].kill());
+        for pair in places.windows(2) {
+            let [one, other] = self.nodes.get_disjoint_mut([pair[0], pair[1]]).unwrap();
+            one.swap_addresses(other);
+            std::mem::swap(one, other);
+        }
+    }
+
     /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
     /// some keys.
     pub fn wait_until_whole(&self) -> Result<Duration, String> {

@@ -1,5 +1,6 @@
 //! Real processes under real faults: every node in a network namespace of its own, cut off, slowed, killed, paused,
-//! emptied, filled up and given a wrong time, and members leave, come and own more or less, while clients write; afterwards
+//! emptied, filled up, damaged, moved to another's address and given a wrong time,
+//! and members leave, come and own more or less, while clients write; afterwards
 //! everything acknowledged is there, nothing deleted is, and all owners are equal.
 //!
 //! Needs Linux, the right to make namespaces (root, or user namespaces), and `ip`, `iptables`, `nsenter`, `unshare`;
@@ -21,8 +22,10 @@ mod arena;
 mod check;
 mod client;
 mod cluster;
+mod damage;
 mod deposed;
 mod experiment;
+mod large;
 mod layouts;
 mod load;
 mod logbook;

@@ -17,6 +17,8 @@ use super::arena::within;
 use super::check::check_all;
 use super::client::Client;
 use super::cluster::{Cluster, Held, STRICT_DATABASE};
+use super::damage::StoreFile;
+use super::large::Large;
 use super::load::Worker;
 use super::logbook::{Counts, Logbook, Phase};
 use super::nemesis::{Fault, Nemesis};
@@ -57,6 +59,17 @@ const MENU: &[Fault] = &[
     Fault::Pause,
     Fault::Clock,
     Fault::FullDisk,
+    Fault::NearlyFullDisk,
+    Fault::NearlyFullDisk,
+    Fault::Addresses,
+    Fault::Addresses,
+    Fault::Addresses,
+    Fault::FlippedBit(StoreFile::Table),
+    Fault::FlippedBit(StoreFile::Table),
+    Fault::FlippedBit(StoreFile::Segment),
+    Fault::FlippedBit(StoreFile::Segment),
+    Fault::FlippedBit(StoreFile::Blob),
+    Fault::FlippedBit(StoreFile::Blob),
     Fault::Blackout,
     Fault::Wipe,
     Fault::Wipe,
@@ -100,6 +113,7 @@ struct Run {
     cluster: Cluster,
     book: Arc<Logbook>,
     old: Arc<Old>,
+    large: Arc<Large>,
     nemesis: Nemesis,
     rng: Rng,
     told: Instant,
@@ -114,16 +128,19 @@ impl Run {
         let book = Arc::new(Logbook::new(dir));
         let nemesis = Nemesis::new(rng.fork(), MENU, &book);
         let old = Old::begin(&cluster, &book);
+        let large = Large::begin(&cluster);
         let mut run = Run {
             cluster,
             book,
             old,
+            large,
             nemesis,
             rng,
             told: Instant::now(),
             healed: Vec::new(),
         };
         run.write_what_is_kept();
+        run.cluster.scrub().unwrap();
         run
     }
 
@@ -151,6 +168,9 @@ impl Run {
             let rng = self.rng.fork();
             let addresses: Vec<_> = (0..self.cluster.len()).map(address).collect();
             scope.spawn(move || old.change(&addresses, rng));
+            let (large, book) = (self.large.clone(), self.book.clone());
+            let (nodes, rng) = (self.cluster.len(), self.rng.fork());
+            scope.spawn(move || large.change(nodes, &book, rng));
             while Instant::now() < end && self.book.violations().is_empty() {
                 self.round(clients, end);
             }
@@ -257,6 +277,9 @@ impl Run {
             Err(why) => self.book.violation(why),
         }
         self.old.look(&self.cluster);
+        if let Err(why) = self.large.look(&self.cluster) {
+            self.book.violation(why);
+        }
         self.look_at_queues();
         self.nemesis.all_is_equal();
     }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use redynamo::base::rng::Rng;
 
 use super::cluster::{Cluster, HEALED_WITHIN};
+use super::damage::StoreFile;
 use super::logbook::Logbook;
 use super::net::{Cut, Layer, between};
 use super::node::Node;
@@ -34,6 +35,11 @@ pub enum Fault {
     /// To an older disk.
     Rollback,
     FullDisk,
+    /// From a megabyte to twice the reserve stays free.
+    NearlyFullDisk,
+    FlippedBit(StoreFile),
+    /// Two or more nodes restart at each other's addresses.
+    Addresses,
     /// Of a member that gives away what it has, and comes back as a new one.
     Leave,
     /// Of one that is to own more or less than before.
@@ -105,6 +111,8 @@ enum Undo {
     Start(usize),
     GoOn(usize),
     Free(usize),
+    /// Of the damaged node, wherever it is by then.
+    Scrub,
     Nothing,
 }
 
@@ -119,8 +127,10 @@ pub struct Nemesis {
     book: Arc<Logbook>,
     active: Vec<Active>,
     menu: Vec<Fault>,
-    /// The node that was wiped or rolled back since all owners were last equal. A second one could lose the last copy.
+    /// The node that was wiped, rolled back or damaged since all owners were last equal. A second one could lose the last copy.
     forgot: Option<usize>,
+    /// That node was damaged. A snapshot of it would bring the damage back unnoticed.
+    is_damaged: bool,
     /// Another layout was ordered since layouts last rested.
     changing: bool,
     /// N, as it was when layouts last rested.
@@ -143,6 +153,7 @@ impl Nemesis {
             active: Vec::new(),
             menu: menu.to_vec(),
             forgot: None,
+            is_damaged: false,
             changing: false,
             replicas: REPLICAS,
             long: false,
@@ -181,7 +192,7 @@ impl Nemesis {
         self.book.line(format_args!("HEALED"));
         let began = Instant::now();
         self.let_layouts_rest(cluster)?;
-        let healed = cluster.wait_until_whole();
+        let healed = cluster.scrub().and_then(|()| cluster.wait_until_whole());
         self.look_for_ends(cluster);
         healed.map(|_| began.elapsed())
     }
@@ -205,6 +216,7 @@ impl Nemesis {
     /// All owners are equal: whatever any of them loses is somewhere else.
     pub fn all_is_equal(&mut self) {
         self.forgot = None;
+        self.is_damaged = false;
     }
 
     fn strike(&mut self, cluster: &mut Cluster) {
@@ -279,7 +291,7 @@ impl Nemesis {
                 // It stays wrong until it is set again.
                 Some((vec![Undo::Nothing], format!("{} by {off} ms", node.name)))
             }
-            Fault::Wipe | Fault::Rollback if self.forgot.is_some() => None,
+            Fault::Wipe | Fault::Rollback | Fault::FlippedBit(_) if self.forgot.is_some() => None,
             Fault::Wipe => {
                 let node = &mut cluster.nodes[able?];
                 node.kill();
@@ -295,12 +307,18 @@ impl Nemesis {
                 node.roll_back();
                 Some((self.forgetful(node, "rolled back"), node.name.clone()))
             }
-            Fault::FullDisk => {
+            Fault::FlippedBit(kind) => self.damage(&mut cluster.nodes[able?], kind, amount),
+            Fault::Addresses => self.rotate_addresses(cluster, order, amount),
+            Fault::FullDisk | Fault::NearlyFullDisk => {
                 let node = order
                     .iter()
                     .copied()
                     .find(|node| !busy.contains(node) && cluster.nodes[*node].has_small_disk())?;
-                cluster.nodes[node].fill_disk();
+                if fault == Fault::FullDisk {
+                    cluster.nodes[node].fill_disk();
+                } else {
+                    cluster.nodes[node].nearly_fill_disk((1 + amount % 40) << 20);
+                }
                 Some((vec![Undo::Free(node)], cluster.nodes[node].name.clone()))
             }
             Fault::Leave | Fault::Weight => {
@@ -308,6 +326,56 @@ impl Nemesis {
             }
             Fault::Owners => self.change_layout(cluster, fault, order, amount),
         }
+    }
+
+    /// Flips a bit below a node that runs, or that is killed for it.
+    fn damage(
+        &mut self,
+        node: &mut Node,
+        kind: StoreFile,
+        amount: u64,
+    ) -> Option<(Vec<Undo>, String)> {
+        let place = node.flip_a_bit(kind, &mut Rng::new(amount))?;
+        (self.forgot, self.is_damaged) = (Some(node.number), true);
+        if kind == StoreFile::Segment || amount.is_multiple_of(2) {
+            node.kill();
+            Some((
+                vec![Undo::Start(node.number)],
+                format!("{}, killed: {place}", node.name),
+            ))
+        } else {
+            Some((vec![Undo::Scrub], format!("{}: {place}", node.name)))
+        }
+    }
+
+    /// One of the nodes returns at once, at the address of a member that is still away.
+    fn rotate_addresses(
+        &mut self,
+        cluster: &mut Cluster,
+        order: &[usize],
+        amount: u64,
+    ) -> Option<(Vec<Undo>, String)> {
+        let busy = self.busy();
+        let count = match busy.len() {
+            0 => [2, 2, 3, order.len()][amount as usize % 4],
+            1 => 2,
+            _ => return None,
+        };
+        let free = order.iter().copied().filter(|at| !busy.contains(at));
+        let places: Vec<usize> = free.take(count).collect();
+        cluster.rotate_addresses(&places);
+        for place in [&mut self.forgot, &mut self.leaver].into_iter().flatten() {
+            if let Some(at) = places.iter().position(|it| it == place) {
+                *place = places[(at + count - 1) % count];
+            }
+        }
+        cluster.nodes[places[0]].start();
+        let moved = |at: &usize| format!("{} to {}", cluster.nodes[*at].name, at + 1);
+        let told: Vec<String> = places.iter().map(moved).collect();
+        Some((
+            places[1..].iter().copied().map(Undo::Start).collect(),
+            told.join(", "),
+        ))
     }
 
     /// Cuts the network, and orders the change on one side of the cut.
@@ -373,13 +441,19 @@ impl Nemesis {
                 Undo::Mend(cut) => cluster.net.mend(cut),
                 Undo::Start(node) => {
                     let node = &mut cluster.nodes[node];
-                    if node.data().exists() && (!node.has_snapshot() || self.rng.chance(0.3)) {
+                    let is_damaged = self.is_damaged && self.forgot == Some(node.number);
+                    if !is_damaged
+                        && node.data().exists()
+                        && (!node.has_snapshot() || self.rng.chance(0.3))
+                    {
                         node.take_snapshot();
                     }
                     node.start();
                 }
                 Undo::GoOn(node) => cluster.nodes[node].go_on(),
                 Undo::Free(node) => cluster.nodes[node].free_disk(),
+                // If it does not answer, it is scrubbed when all is repaired.
+                Undo::Scrub => _ = self.forgot.map(|node| cluster.nodes[node].begin_scrub()),
                 Undo::Nothing => {}
             }
             self.book.fault();
@@ -468,7 +542,7 @@ impl Nemesis {
     fn busy(&self) -> Vec<usize> {
         let node = |active: &Active| match active.undo {
             Undo::Start(node) | Undo::GoOn(node) | Undo::Free(node) => Some(node),
-            Undo::Mend(_) | Undo::Nothing => None,
+            Undo::Mend(_) | Undo::Scrub | Undo::Nothing => None,
         };
         self.active.iter().filter_map(node).collect()
     }

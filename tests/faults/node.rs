@@ -23,6 +23,7 @@ const FAKETIME: [&str; 3] = ["x86_64-linux-gnu", "aarch64-linux-gnu", ""];
 
 /// A node's directory and arguments, and its process while it runs.
 pub struct Node {
+    /// Its place in the cluster, which decides its address.
     pub number: usize,
     pub name: String,
     home: PathBuf,
@@ -84,7 +85,7 @@ impl Node {
             .append(true)
             .open(&self.log)
             .unwrap();
-        let _ = writeln!(log, "---- started");
+        let _ = writeln!(log, "---- started at {}", ip(self.number));
         let mut command = with_test_settings(Command::new("nsenter"));
         command
             .arg(format!("--net={}", self.namespace.display()))
@@ -197,6 +198,14 @@ impl Node {
         }
     }
 
+    /// Exchanges addresses with another node, and the lists of addresses to join. Neither must run.
+    pub fn swap_addresses(&mut self, other: &mut Node) {
+        assert!(!self.runs() && !other.runs());
+        std::mem::swap(&mut self.number, &mut other.number);
+        std::mem::swap(&mut self.namespace, &mut other.namespace);
+        std::mem::swap(&mut self.words, &mut other.words);
+    }
+
     /// Loses all data; it must not run.
     pub fn wipe(&mut self) {
         assert!(self.child.is_none(), "{} runs", self.name);
@@ -235,6 +244,14 @@ impl Node {
         while ballast.write_all(&[0; 1 << 16]).is_ok() {}
         // Whatever is left of the last block.
         while ballast.write_all(&[0; 64]).is_ok() {}
+    }
+
+    /// Takes all but so many bytes of that room.
+    pub fn nearly_fill_disk(&self, left: u64) {
+        assert!(self.small_disk, "{} has no small disk", self.name);
+        let free = || rustix::fs::statvfs(&self.home).map_or(0, |it| it.f_bavail * it.f_frsize);
+        let mut ballast = File::create(self.ballast()).unwrap();
+        while free() > left && ballast.write_all(&[0; 1 << 16]).is_ok() {}
     }
 
     pub fn free_disk(&self) {
@@ -283,15 +300,18 @@ impl Node {
 
     /// Whether it holds what it should and its store takes writes, as it says itself.
     pub fn is_ready(&self) -> bool {
-        let ask = || -> std::io::Result<String> {
-            let mut stream =
-                TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_TIMEOUT)?;
-            stream.set_read_timeout(Some(ADMIN_TIMEOUT))?;
-            stream.write_all(b"GET /ready HTTP/1.0\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).map(|_| answer)
-        };
-        ask().is_ok_and(|answer| answer.split(' ').nth(1) == Some("200"))
+        self.page("/ready")
+            .is_ok_and(|answer| answer.split(' ').nth(1) == Some("200"))
+    }
+
+    /// The whole answer of its admin port.
+    pub fn page(&self, path: &str) -> std::io::Result<String> {
+        let mut stream =
+            TcpStream::connect_timeout(&(ip(self.number), ADMIN_PORT).into(), ADMIN_TIMEOUT)?;
+        stream.set_read_timeout(Some(ADMIN_TIMEOUT))?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).map(|_| answer)
     }
 
     pub fn data(&self) -> PathBuf {

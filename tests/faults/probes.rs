@@ -6,9 +6,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use redynamo::base::rng::Rng;
 
 use super::arena::{within, within_beside_others};
 use super::cluster::Cluster;
+use super::damage::StoreFile;
+use super::large::Large;
 use super::nemesis::{PATTERNS, Pattern};
 use super::net::{Cut, Layer, Net, PORT, between, ip};
 use super::number;
@@ -102,6 +105,50 @@ fn nodes_can_be_paused_emptied_filled_up_and_given_a_wrong_time() {
             assert!(cluster.nodes[2].data().join("rows").exists());
             cluster.nodes[2].wipe();
             assert!(!cluster.nodes[2].data().exists());
+        },
+    );
+}
+
+#[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
+fn flipped_bits_are_noticed_and_addresses_change_hands() {
+    within(
+        "probes::flipped_bits_are_noticed_and_addresses_change_hands",
+        |dir| {
+            let mut cluster = Cluster::of(3, 0, dir, &[]);
+            let large = Large::begin(&cluster);
+            // The first scrub turns the log into tables.
+            for (at, kind) in [StoreFile::Segment, StoreFile::Table, StoreFile::Blob]
+                .into_iter()
+                .enumerate()
+            {
+                let node = &mut cluster.nodes[at];
+                while !node.data().join("NODE").exists() {
+                    assert_eq!(node.ended(), None);
+                    sleep(Duration::from_millis(100));
+                }
+                node.kill();
+                // Several, since one in the last frame of a log looks like a write that was cut off.
+                let mut rng = Rng::new(1);
+                (0..20).for_each(|_| drop(node.flip_a_bit(kind, &mut rng).unwrap()));
+                node.start();
+                cluster.scrub().unwrap();
+                let metrics = cluster.nodes[at].page("/metrics").unwrap();
+                let found = metrics
+                    .lines()
+                    .find(|it| it.starts_with("redynamo_damage_found_total"));
+                assert!(!found.unwrap().ends_with(" 0"), "{kind:?}");
+                cluster.wait_until_whole().unwrap();
+            }
+            cluster.rotate_addresses(&[0, 1, 2]);
+            cluster.nodes.iter_mut().for_each(|node| node.start());
+            cluster.wait_until_whole().unwrap();
+            let mut first = Wire::dial((ip(0), PORT).into(), 5 * TIMEOUT).unwrap();
+            assert_eq!(
+                first.say("CONFIG GET node-name").items()[1],
+                "node-2".into()
+            );
+            large.look(&cluster).unwrap();
         },
     );
 }
