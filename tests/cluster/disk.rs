@@ -1,5 +1,5 @@
-//! Disks that fill up below running nodes. Mounting them needs root; without it the tests are
-//! skipped, and say so. `REDYNAMO_DISK_MB=1000` enlarges the disks that are filled with data.
+//! Disks that fill up below running nodes. Mounting them needs root.
+//! `REDYNAMO_DISK_MB=1000` enlarges the disks that are filled with data.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -388,6 +388,73 @@ fn a_disk_that_is_full_of_data_takes_writes_again_seconds_after_some_was_deleted
     );
 }
 
+/// Fills a disk to 90 % with values that compress to a quarter, and then deletes so many percent of the keys.
+fn delete_from_a_disk_full_of_compressed_rows(mib: usize, percent: usize) {
+    let reserve = mib * MIB / 20;
+    let (_dir, disk, node) = on_a_small_disk(mib, &["--disk-free-min", &reserve.to_string()]);
+    let free = || {
+        let stat = rustix::fs::statvfs(&disk.path).unwrap();
+        usize::try_from(stat.f_bavail * stat.f_frsize).unwrap()
+    };
+    let key = |n: usize| format!("key:{n}");
+    let value = |n: usize| {
+        let mut rng = redynamo::base::rng::Rng::new(n as u64);
+        let words = (0..64).map(|_| format!("{:016x}", rng.next_u64()));
+        words.collect::<Vec<_>>().concat().repeat(4)
+    };
+    let mut wire = node.wire();
+    let (mut written, mut last_write) = (0, Instant::now());
+    while free() > mib * MIB / 10 && last_write.elapsed() < Duration::from_secs(4) {
+        let sets: Vec<_> = (written..written + 50)
+            .map(|n| request(&["SET", &key(n), &value(n)]))
+            .collect();
+        match wire
+            .pipeline(&sets)
+            .iter()
+            .take_while(|it| !it.is_error())
+            .count()
+        {
+            0 => sleep(Duration::from_millis(100)),
+            taken => (written, last_write) = (written + taken, Instant::now()),
+        }
+    }
+    assert!(written * 4096 > 2 * mib * MIB, "{written} keys of 4 KB");
+    // The node stops short of it, to keep room for merging.
+    let own = free();
+    disk.fill(mib * MIB / 10);
+    let before = free();
+    let is_deleted = |n: &usize| n % 100 < percent;
+    let least = thread::scope(|scope| {
+        let deleting = scope.spawn(|| {
+            let keys: Vec<_> = (0..written).filter(is_deleted).map(key).collect();
+            for some in keys.chunks(100) {
+                let reply = wire.say(&format!("DEL {}", some.join(" ")));
+                assert_eq!(reply, Value::Int(some.len() as i64), "{}", node.log());
+            }
+            wait_until("room is freed", || free() > before + keys.len() * 1024 / 2);
+        });
+        let mut least = before;
+        while !deleting.is_finished() {
+            least = least.min(free());
+            sleep(Duration::from_millis(1));
+        }
+        least
+    });
+    println!(
+        "{percent} % of {written}: {own} bytes free, then {before}, {least} and {}",
+        free()
+    );
+    assert!(before - least <= reserve, "from {before} to {least} bytes");
+    for n in (0..written).step_by(97) {
+        let right = if is_deleted(&n) {
+            Value::Nil
+        } else {
+            value(n).as_str().into()
+        };
+        assert_eq!(wire.call(&["GET", &key(n)]), right);
+    }
+}
+
 /// Bytes of all files below a directory.
 fn size_of(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -645,6 +712,15 @@ mod long {
                     )
                 });
             }
+        }
+    }
+
+    #[test]
+    #[ignore = "long: fills several disks, and needs root to mount them"]
+    fn deleting_any_share_on_a_disk_full_of_compressed_rows_stays_within_the_reserve_and_frees_room()
+     {
+        for percent in [10, 1, 50, 100] {
+            super::delete_from_a_disk_full_of_compressed_rows(super::disk_mb(), percent);
         }
     }
 }

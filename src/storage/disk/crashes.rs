@@ -8,7 +8,8 @@
 //! A seed is several processes, one after the other, on a new directory or on one of format 2. Each starts on what the last one
 //! left, with or without a power cut, so recovery is interrupted too. The workload has one thread: races are not explored.
 //!
-//! `REDYNAMO_SEED=7` runs one seed; `REDYNAMO_SEEDS=100` sets how many the long test runs.
+//! `REDYNAMO_SEED=7` runs one seed; of the long tests, `REDYNAMO_CRASHES=10000` sets the least number of power cuts, and
+//! `REDYNAMO_SEEDS=100` the seeds with failing calls. The planted bugs that need a full disk are in `tables/tests/planted.rs`.
 
 mod model;
 mod trace;
@@ -16,6 +17,7 @@ mod workload;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use self::model::ModelDisk;
@@ -206,14 +208,13 @@ impl Run<'_> {
     }
 }
 
-/// Runs seeds until one has findings.
-fn run_seeds(
-    seeds: impl IntoIterator<Item = u64>,
-    cut_chance: f64,
-    plant: Option<Plant>,
-) -> Report {
+/// Runs seeds until one has findings. Goes on past their end until the power was cut `least_cuts` times.
+fn run_seeds(seeds: Range<u64>, least_cuts: u64, cut_chance: f64, plant: Option<Plant>) -> Report {
     let mut report = Report::default();
-    for seed in seeds {
+    for seed in seeds.start.. {
+        if seed >= seeds.end && report.cuts >= least_cuts {
+            break;
+        }
         let home = quick_dir();
         let root = home.path().join("disk");
         let commits = make_directory(&root, seed);
@@ -256,10 +257,11 @@ fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-fn assert_seeds_keep_the_promises(seeds: u64, cut_chance: f64) {
+fn assert_seeds_keep_the_promises(seeds: u64, least_cuts: u64, cut_chance: f64) {
     let one = setting("REDYNAMO_SEED");
     let report = run_seeds(
         one.map_or(0..seeds, |seed| seed..seed + 1),
+        one.map_or(least_cuts, |_| 0),
         cut_chance,
         None,
     );
@@ -287,14 +289,14 @@ const CHILD: &str =
 fn the_store_keeps_a_prefix_of_its_commits_with_all_that_were_synced() {
     match Plan::from_environment() {
         Some(plan) => workload::run(&plan),
-        None => assert_seeds_keep_the_promises(4, 0.03),
+        None => assert_seeds_keep_the_promises(4, 0, 0.03),
     }
 }
 
 #[test]
 #[ignore = "needs strace"]
 fn a_flush_without_a_sync_is_found_to_mix_commits_and_to_keep_segments_open() {
-    let findings = run_seeds(0..10, 0.05, Some(Plant::FlushWithoutSync)).findings;
+    let findings = run_seeds(0..10, 0, 0.05, Some(Plant::FlushWithoutSync)).findings;
     for symptom in ["rows differ", "is deleted but open"] {
         assert!(
             findings.iter().any(|it| it.contains(symptom)),
@@ -307,7 +309,7 @@ fn a_flush_without_a_sync_is_found_to_mix_commits_and_to_keep_segments_open() {
 #[ignore = "needs strace"]
 fn a_missing_sync_of_any_kind_of_file_is_found() {
     for part in ["segment-", "staged-", "/tables", "/.tmp", "/blobs", "MARK"] {
-        let report = run_seeds(0..10, 0.02, Some(Plant::NoSyncOf(part)));
+        let report = run_seeds(0..10, 0, 0.02, Some(Plant::NoSyncOf(part)));
         assert!(!report.findings.is_empty(), "{part}");
     }
 }
@@ -316,13 +318,14 @@ mod long {
     #[test]
     #[ignore = "long: cuts the power after every call that changes the disk, and needs strace"]
     fn the_store_keeps_its_promises_wherever_the_power_is_cut() {
-        super::assert_seeds_keep_the_promises(super::setting("REDYNAMO_SEEDS").unwrap_or(8), 1.0);
+        let cuts = super::setting("REDYNAMO_CRASHES").unwrap_or(10_000);
+        super::assert_seeds_keep_the_promises(8, cuts, 1.0);
     }
 
     #[test]
     #[ignore = "long: many processes with failing calls, and needs strace"]
     fn the_store_keeps_its_promises_whichever_call_fails() {
         let seeds = super::setting("REDYNAMO_SEEDS").unwrap_or(100);
-        super::assert_seeds_keep_the_promises(seeds, 0.005);
+        super::assert_seeds_keep_the_promises(seeds, 0, 0.005);
     }
 }

@@ -1,5 +1,7 @@
 //! The tables on a disk with little room, and the helpers that the tests of the tables share.
 
+mod planted;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;

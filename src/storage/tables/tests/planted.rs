@@ -1,0 +1,77 @@
+//! Seeded histories on a disk with little room, and the bugs of 0.2.0 that they must find. These take more flushes and
+//! bytes than `disk/crashes` can record.
+
+use super::*;
+use crate::storage::tables::moving::second_name;
+
+/// A bug that a history must find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Plant {
+    /// Flushes go on however many runs are unmerged.
+    FlushWithoutBound,
+    /// Moved rows are written by the former policy, which leaves them uncompressed.
+    MoveUnpacks,
+}
+
+/// Flushes while there is no room to merge. fjall must be able to open what is left, without the mending of old lists.
+fn flush_without_room(seed: u64, plant: Option<Plant>) -> Result<(), String> {
+    let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
+    let (dir, tables) = open(tmp.path());
+    let mut model = BTreeMap::new();
+    for number in 0..MOST_RUNS as u64 + 2 + rng.below(20) {
+        let rows = [0, 1 + rng.below(100)].map(|n| (key(n), key(number)));
+        if plant == Some(Plant::FlushWithoutBound) {
+            add_run(tables.tree(Space::Data, 0), rows.clone());
+        } else if tables.behind() {
+            break;
+        } else {
+            flush(&tables, rows.clone().map(|(key, value)| (key, Some(value))));
+            tidy(&tables, NO_ROOM);
+        }
+        model.extend(rows);
+    }
+    drop(tables);
+    let tables = guarded(&dir, || open_database(&dir, &DiskOptions::default()));
+    let rows = all(&tables.map_err(|error| error.to_string())?);
+    (rows == model).then_some(()).ok_or("rows differ".into())
+}
+
+/// Deletes a random share of compressed rows. That must take little room, and free some.
+fn delete_a_share(seed: u64, plant: Option<Plant>) -> Result<(), String> {
+    let (tmp, mut rng) = (quick_dir(), Rng::new(seed));
+    let (_dir, tables) = with_documents(tmp.path());
+    if plant == Some(Plant::MoveUnpacks) {
+        let policy = CompressionPolicy::new(compression::FORMER);
+        let options = || KeyspaceCreateOptions::default().data_block_compression_policy(policy);
+        let name = second_name(Space::Data).unwrap();
+        tables.db.keyspace(name, options).unwrap();
+    }
+    let (disk, percent) = (Disk::with_free(tmp.path(), FREE), 15 + rng.below(40));
+    let removed = (0..DOCUMENTS).filter(|_| rng.below(100) < percent);
+    flush(&tables, removed.map(|n| (key(n), None)));
+    disk.tidy(&tables);
+    let (free, least) = (disk.room().free, disk.least_free.load(Ordering::Relaxed));
+    if least > FREE / 4 * 3 && free > FREE {
+        return Ok(());
+    }
+    Err(format!(
+        "{percent} %: {least} bytes were free, and {free} are"
+    ))
+}
+
+fn assert_found(history: fn(u64, Option<Plant>) -> Result<(), String>, plant: Plant, seeds: u64) {
+    for seed in 0..seeds {
+        assert_eq!(history(seed, None), Ok(()), "seed {seed}");
+        assert!(history(seed, Some(plant)).is_err(), "seed {seed}");
+    }
+}
+
+#[test]
+fn flushes_without_a_bound_are_found_to_leave_tables_that_do_not_open() {
+    assert_found(flush_without_room, Plant::FlushWithoutBound, 1);
+}
+
+#[test]
+fn a_move_that_unpacks_rows_is_found_to_fill_the_disk() {
+    assert_found(delete_a_share, Plant::MoveUnpacks, 2);
+}
