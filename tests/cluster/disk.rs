@@ -419,8 +419,12 @@ fn delete_from_a_disk_full_of_compressed_rows(mib: usize, percent: usize) {
         }
     }
     assert!(written * 4096 > 2 * mib * MIB, "{written} keys of 4 KB");
-    // The node stops short of it, to keep room for merging.
-    let own = free();
+    // Flushes and merges still free some room, which must not be credited to the deletions.
+    succeeds(&node, "scrub");
+    let mut own = 0;
+    while std::mem::replace(&mut own, free()) != own {
+        sleep(Duration::from_secs(2));
+    }
     disk.fill(mib * MIB / 10);
     let before = free();
     let is_deleted = |n: &usize| n % 100 < percent;
