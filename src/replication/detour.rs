@@ -5,10 +5,13 @@
 
 use std::sync::Arc;
 
-use super::{Coordinator, Finished, MANY_ARGUMENTS, MAX_HOPS, Started, Task};
+use super::scripts::{script, transaction};
+use super::{Coordinator, Finished, MAX_HOPS, Started, Task};
 use crate::base::id::Region;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
+use crate::commands::{Answer, Spec};
+use crate::model::Fault;
 use crate::resp::Reply;
 
 /// A command that has been started here, and what it takes to run it elsewhere.
@@ -28,10 +31,6 @@ impl Coordinator {
         start: impl FnOnce(Task) -> Started,
     ) -> Started {
         let failed_reads = self.replica.damage().failed_reads();
-        // A copy of so many arguments costs too much on a node that has never met damage.
-        if task.args.len() >= MANY_ARGUMENTS && failed_reads == 0 {
-            return start(task);
-        }
         let detour = Detour {
             region,
             task: task.clone(),
@@ -54,6 +53,30 @@ impl Coordinator {
                 this.resumable(detour, finished)
             }
         }))
+    }
+
+    /// Evaluates a write. A transaction or script fails as a whole if one of its long replies meets damage: after its commit no
+    /// other owner could run it.
+    pub(super) fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
+        if !transaction::is(spec) && !script::is(spec) {
+            return evaluate();
+        }
+        let failed_reads = self.replica.damage().failed_reads();
+        let is_long = |reply: &Reply| matches!(reply, Reply::Long(_)) || reply.has_long();
+        let reply = match evaluate()? {
+            Reply::Array(replies) if replies.iter().any(is_long) => {
+                self.env.step_aside();
+                Reply::array(replies.into_iter().map(Reply::into_whole))
+            }
+            reply => reply,
+        };
+        if self.replica.damage().failed_reads() != failed_reads {
+            return Err(Fault::Store(
+                "damaged data was read; redynamo doctor names the file".into(),
+            )
+            .into());
+        }
+        Ok(reply)
     }
 
     fn has_met_damage(&self, detour: &Detour, finished: &Finished) -> bool {

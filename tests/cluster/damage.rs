@@ -187,7 +187,7 @@ fn the_command_that_meets_a_damaged_blob_is_served_and_the_blob_is_replaced() {
     let (node, other) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
     let middle = (BLOB / 2).to_string();
     let byte = vec![value(key, BLOB)[BLOB / 2]];
-    let commands: [&dyn Fn(&Path); 5] = [
+    let commands: [&dyn Fn(&Path); 7] = [
         &|_| check(node, key, BLOB),
         &|_| check(other, key, BLOB),
         &|blob| {
@@ -197,6 +197,21 @@ fn the_command_that_meets_a_damaged_blob_is_served_and_the_blob_is_replaced() {
         &|_| {
             let reply = other.wire().call(&["GETRANGE", key, &middle, &middle]);
             assert_eq!(reply, Value::Text(byte.clone()));
+        },
+        &|_| {
+            let lines = [
+                &["MULTI"][..],
+                &["INCR", "{key:0}n"],
+                &["GET", key],
+                &["EXEC"],
+            ];
+            let done = node.wire().pipeline(&lines.map(request)).pop().unwrap();
+            assert!(done.items() == [Value::Int(1), Value::Text(value(key, BLOB))]);
+        },
+        &|_| {
+            let script = "return {redis.call('INCR', '{key:0}n'), #redis.call('GET', KEYS[1])}";
+            let reply = other.wire().call(&["EVAL", script, "1", key]);
+            assert_eq!(reply.items(), [Value::Int(2), Value::Int(BLOB as i64)]);
         },
         &|_| {
             let words = [&b"SETRANGE"[..], key.as_bytes(), middle.as_bytes(), &byte];
@@ -212,7 +227,7 @@ fn the_command_that_meets_a_damaged_blob_is_served_and_the_blob_is_replaced() {
         eventually("the damaged blob is deleted", || !blob.exists());
     }
     check(node, key, BLOB);
-    assert_eq!(node.figure("redynamo_damage_found_total"), 5);
+    assert_eq!(node.figure("redynamo_damage_found_total"), 7);
     assert_eq!(replaced(node), 0);
 }
 
@@ -362,6 +377,19 @@ fn a_running_node_keeps_a_damaged_table_until_the_others_can_replace_it() {
     cluster.wait_until_whole();
     check(node, "meanwhile", SMALL);
     keys.iter().for_each(|key| check(node, key, PAGED));
+}
+
+#[test]
+fn a_scan_that_meets_a_damaged_table_is_served_by_another_owner() {
+    // The audit of the assertions would read the table first.
+    let cluster = Cluster::of(3, &[WORDS, &["--check-invariants", "no"]].concat());
+    let node = &cluster.nodes[coordinator_of(&cluster, "key:0")];
+    keys(KEYS).iter().for_each(|key| set(node, key, SMALL));
+    await_copies(&cluster, &keys(KEYS));
+    scrub(node);
+    spoil(node, "rows", "key:0", SMALL);
+    assert_eq!(node.wire().say("KEYS *").items().len(), KEYS);
+    assert!(node.figure("redynamo_damage_found_total") > 0);
 }
 
 #[test]

@@ -231,41 +231,32 @@ impl Coordinator {
         };
         let partition = partitions.of_token(first);
         let region = Region { db, partition };
-        let (me, node, asked, _epoch) = {
+        let (node, asked, _epoch) = {
             let view = self.view.load();
             (
-                view.me,
                 view.coordinator(partition).map(|node| view.way_to(node)),
                 is_asked(scope, &view, partition),
                 view.epoch.clone(),
             )
         };
         let node = node.ok_or(SweepError::NoReplica)?;
-        let (keys, next) = if !asked {
-            (Vec::new(), None)
-        } else if node == me {
-            self.page_here(region, token, count, of).await?
-        } else {
-            match self
-                .within(
-                    Some(region),
-                    self.timeout * 5,
-                    self.env.call(
-                        node,
-                        &Request::Scan {
-                            region,
-                            from: token,
-                            count,
-                            of,
-                        },
-                    ),
-                )
-                .await
-            {
-                Ok(Ok(Response::Keys { keys, next })) => (keys, next),
-                _ => return Err(SweepError::ScanUnanswered(node)),
+        let mut page = Ok((Vec::new(), None));
+        if asked {
+            page = self.page_at(node, region, token, (count, of)).await;
+        }
+        if page.as_ref().is_err_and(SweepError::may_be_damage) {
+            let view = self.view.load_full();
+            let owners = view.ring.owners_of(region).to_vec();
+            for other in owners {
+                if other != node && view.counts(other) && page.is_err() {
+                    page = self
+                        .page_at(other, region, token, (count, of))
+                        .await
+                        .or(page);
+                }
             }
-        };
+        }
+        let (keys, next) = page?;
         let next_partition = || {
             partitions
                 .tokens(partition)
@@ -273,6 +264,33 @@ impl Coordinator {
                 .map(Token::raw)
         };
         Ok((keys, next.or_else(next_partition)))
+    }
+
+    /// [`Coordinator::page_here`] at any node.
+    async fn page_at(
+        self: &Arc<Self>,
+        node: NodeId,
+        region: Region,
+        from: u64,
+        (count, of): (u32, Option<Kind>),
+    ) -> Result<KeyPage, SweepError> {
+        if node == self.view.load().me {
+            return self.page_here(region, from, count, of).await;
+        }
+        let call = self.env.call(
+            node,
+            &Request::Scan {
+                region,
+                from,
+                count,
+                of,
+            },
+        );
+        match self.within(Some(region), self.timeout * 5, call).await {
+            Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
+            Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
+            _ => Err(SweepError::ScanUnanswered(node)),
+        }
     }
 
     /// A page of visible keys from this node's rows; the next token only within the region.

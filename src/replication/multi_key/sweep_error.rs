@@ -37,3 +37,10 @@ pub enum SweepError {
     #[error(transparent)]
     Store(#[from] StoreError),
 }
+
+impl SweepError {
+    /// Whether the node may have failed to read its own rows, so that another owner can do better.
+    pub(super) fn may_be_damage(&self) -> bool {
+        matches!(self, SweepError::Fault(_) | SweepError::Refused(_))
+    }
+}

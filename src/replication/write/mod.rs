@@ -514,7 +514,9 @@ impl Coordinator {
         };
         let change = |call: &Call, draft: &mut Draft| {
             check(draft)?;
-            let answer = self.change(call, writing.command, draft, &mut noted);
+            let answer = self.unless_damaged(call.spec, || {
+                self.change(call, writing.command, draft, &mut noted)
+            });
             self.mark_removals(draft);
             trace::note(Step::Evaluated);
             said.set(
