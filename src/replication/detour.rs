@@ -63,20 +63,20 @@ impl Coordinator {
         }
         let failed_reads = self.replica.damage().failed_reads();
         let is_long = |reply: &Reply| matches!(reply, Reply::Long(_)) || reply.has_long();
-        let reply = match evaluate()? {
+        let answer = evaluate().map(|reply| match reply {
             Reply::Array(replies) if replies.iter().any(is_long) => {
                 self.env.step_aside();
                 Reply::array(replies.into_iter().map(Reply::into_whole))
             }
             reply => reply,
-        };
+        });
         if self.replica.damage().failed_reads() != failed_reads {
             return Err(Fault::Store(
                 "damaged data was read; redynamo doctor names the file".into(),
             )
             .into());
         }
-        Ok(reply)
+        answer
     }
 
     fn has_met_damage(&self, detour: &Detour, finished: &Finished) -> bool {

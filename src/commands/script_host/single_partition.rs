@@ -45,6 +45,8 @@ enum End {
     Elsewhere,
     /// It needs more memory than is free.
     Outgrown,
+    /// A long reply could not be read to its end, with this error.
+    Unread(Bytes),
     /// Rows could not be read or changed.
     Fault(Fault),
 }
@@ -108,7 +110,27 @@ fn run_selecting(what: &What, draft: &mut Draft, around: Around) -> Answer {
         },
         Some(End::Elsewhere) => Err(Obstacle::OtherRegion.into()),
         Some(End::Outgrown) => Err(lua::OUTGROWN.into()),
+        Some(End::Unread(why)) => Err(String::from_utf8_lossy(&why).into_owned().into()),
         Some(End::Fault(fault)) => Err(CommandError::Fault(fault)),
+    }
+}
+
+/// Reads the long parts of a reply, which may fail for want of memory or on damage.
+fn read_whole(reply: Reply) -> Result<Reply, Bytes> {
+    match reply {
+        Reply::Long(long) => match long.whole() {
+            Reply::Error(why) => Err(why),
+            whole => Ok(whole),
+        },
+        Reply::Named(pairs) => {
+            let whole = |(name, value)| read_whole(value).map(|value| (name, value));
+            pairs
+                .into_iter()
+                .map(whole)
+                .collect::<Result<_, _>>()
+                .map(Reply::Named)
+        }
+        reply => Ok(reply),
     }
 }
 
@@ -192,7 +214,10 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
         let reply = match answer {
             Ok(reply) => {
                 (self.around.note)(&call, self.draft);
-                reply
+                match read_whole(reply) {
+                    Ok(reply) => reply,
+                    Err(why) => return self.ended(End::Unread(why)),
+                }
             }
             Err(CommandError::Fault(fault)) => return self.ended(End::Fault(fault)),
             Err(CommandError::Hindered(Obstacle::OtherRegion, _)) => {
