@@ -227,7 +227,9 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
 fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
     const MANY: &str = "for n = 1, 60 do for _, key in ipairs(KEYS) do redis.call('SET', key, n) end end return 'all'";
     let cluster = Cluster::of(3, &[]);
-    let mut wire = cluster.nodes[0].wire();
+    // The script makes thousands of round trips, one after the other.
+    let address = ([127, 0, 0, 1], cluster.nodes[0].port).into();
+    let mut wire = Wire::dial(address, Duration::from_secs(180)).unwrap();
     let mut looking = cluster.nodes[0].wire();
     let keys: Vec<String> = (0..200).map(|n| format!("far{n}")).collect();
     let (here, elsewhere): (Vec<_>, Vec<_>) = keys
