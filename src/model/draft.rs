@@ -5,7 +5,7 @@
 //! replaces itself never leave it, but their dots do, as superseded: so that clocks stay without gaps.
 
 mod collections;
-mod overlay;
+mod key_changes;
 mod reading;
 mod regions;
 mod removal_dot;
@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use self::collections::Collections;
 pub use self::collections::WALKED;
-use self::overlay::Overlay;
+use self::key_changes::KeyChanges;
 pub use self::regions::RegionChanges;
 use self::regions::{AnyRegion, context_for};
 use super::delta::Delta;
@@ -100,7 +100,7 @@ pub struct Draft<'a> {
     /// Where each row is, once there are many.
     places: BTreeMap<Bytes, usize>,
     /// By head row, for keys that were read in order after a change.
-    overlays: BTreeMap<Bytes, Overlay>,
+    key_changes: BTreeMap<Bytes, KeyChanges>,
     /// Whether it ever ended a collection by a range tombstone.
     has_cleared: bool,
     looked: bool,
@@ -195,7 +195,7 @@ impl<'a> Draft<'a> {
             rows: SmallVec::new(),
             places: BTreeMap::new(),
             any_region: None,
-            overlays: BTreeMap::new(),
+            key_changes: BTreeMap::new(),
             has_cleared: false,
             looked: false,
             names_unissued: false,

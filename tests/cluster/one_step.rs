@@ -241,7 +241,7 @@ fn a_kill_leaves_every_transaction_whole_or_absent() {
     }
 }
 
-/// The same commands run one by one in one database, and as long transactions in another, over collections that are large
+/// Random commands run one by one in one database, and as long transactions in another, over collections that are large
 /// enough for pages, ranks and range tombstones.
 #[test]
 fn a_transaction_reads_its_own_changes_as_separate_commands_would() {

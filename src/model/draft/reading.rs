@@ -1,6 +1,6 @@
-//! Reading rows as a draft has them: what is stored, with an [`Overlay`] of the draft's own changes.
+//! Reading rows as a draft has them: what is stored, with the [`KeyChanges`] of the draft laid over it.
 
-use super::overlay::RowRange;
+use super::key_changes::RowRange;
 use super::*;
 use crate::model::compact::CompactLimits;
 use crate::model::look::{HeadFacts, RowPage};
@@ -12,28 +12,29 @@ impl Draft<'_> {
         !self.withdrew && self.collections_of(row).is_none()
     }
 
-    /// The up-to-date overlay of the key of `row`, and the rows below it.
-    fn overlay(&mut self, row: &[u8]) -> (&mut Overlay, &mut dyn RowSource) {
+    /// The up-to-date changes of the key of `row`, and the stored rows.
+    fn changes_of(&mut self, row: &[u8]) -> (&mut KeyChanges, &mut dyn RowSource) {
         let head = RowKey::head_of(row).unwrap_or_default();
-        let is_new = !self.overlays.contains_key(&head);
+        let is_new = !self.key_changes.contains_key(&head);
         let all = is_new.then(|| self.positions_of(&head));
-        let overlay = self.overlays.entry(head.clone()).or_default();
-        overlay.stale.extend(all.into_iter().flatten());
-        overlay.update(&head, &self.rows);
-        (overlay, &mut *self.row_source)
+        let changes = self.key_changes.entry(head.clone()).or_default();
+        changes.stale.extend(all.into_iter().flatten());
+        changes.update(&head, &self.rows);
+        (changes, &mut *self.row_source)
     }
 
-    /// Notes for its key's overlay, if there is one, that a row is new or about to change.
+    /// Notes for the ordered changes of its key, if there are any, that a row is new or about to change.
     #[inline]
     pub(super) fn mark_stale(&mut self, at: usize) {
         let row = &self.rows[at].key;
-        if !self.overlays.is_empty()
-            && let Some((head, overlay)) = self.overlays.range_mut::<Bytes, _>(..=row).next_back()
+        if !self.key_changes.is_empty()
+            && let Some((head, changes)) =
+                self.key_changes.range_mut::<Bytes, _>(..=row).next_back()
             && head != row
             && RowKey::is_of(row, head)
-            && overlay.stale.last() != Some(&at)
+            && changes.stale.last() != Some(&at)
         {
-            overlay.stale.push(at);
+            changes.stale.push(at);
         }
     }
 
@@ -55,7 +56,7 @@ impl Draft<'_> {
         if self.places.is_empty() {
             return self.positions_of(head);
         }
-        let live: Vec<Bytes> = self.overlay(head).0.row_keys().cloned().collect();
+        let live: Vec<Bytes> = self.changes_of(head).0.row_keys().cloned().collect();
         live.iter().filter_map(|row| self.place_of(row)).collect()
     }
 
@@ -69,13 +70,13 @@ impl Draft<'_> {
         let (mut rows, next) = if !self.is_as_stored(from) {
             let (range, limit) = (RowRange::new(from, to, descends), limit.max(1));
             let is_cleared = self.is_cleared(from);
-            let (overlay, source) = self.overlay(from);
+            let (changes, source) = self.changes_of(from);
             let stored = if is_cleared {
                 RowPage::default()
             } else {
-                overlay.stored_page(source, &range, limit)?
+                changes.stored_page(source, &range, limit)?
             };
-            overlay.lay_over(stored, &range, limit)
+            changes.lay_over(stored, &range, limit)
         } else if descends {
             self.row_source.range_back(from, to, limit)?
         } else {
@@ -99,9 +100,9 @@ impl Draft<'_> {
         if self.is_as_stored(from) {
             return Ok(stored);
         }
-        let mut own = self.overlay(from).0.own_rows(range, usize::MAX);
+        let mut own = self.changes_of(from).0.own_rows(range, usize::MAX);
         self.load_elements(&mut own)?;
-        Ok(self.overlay(from).0.scroll(stored, own, *descends))
+        Ok(self.changes_of(from).0.scroll(stored, own, *descends))
     }
 }
 
@@ -166,10 +167,10 @@ impl Look for Draft<'_> {
             return self.row_source.rank(row);
         }
         if self.is_cleared(row) {
-            return Ok(self.overlay(row).0.moves(row).added.rank(row));
+            return Ok(self.changes_of(row).0.moves(row).added.rank(row));
         }
-        let (overlay, stored) = self.overlay(row);
-        overlay.moves(row).rank(stored, row)
+        let (changes, stored) = self.changes_of(row);
+        changes.moves(row).rank(stored, row)
     }
 
     fn row_at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
@@ -178,10 +179,16 @@ impl Look for Draft<'_> {
             return self.row_source.at_rank(kin, rank);
         }
         if self.is_cleared(kin) {
-            return Ok(self.overlay(kin).0.moves(kin).added.at_rank(rank).cloned());
+            return Ok(self
+                .changes_of(kin)
+                .0
+                .moves(kin)
+                .added
+                .at_rank(rank)
+                .cloned());
         }
-        let (overlay, stored) = self.overlay(kin);
-        overlay.moves(kin).at_rank(stored, kin, rank)
+        let (changes, stored) = self.changes_of(kin);
+        changes.moves(kin).at_rank(stored, kin, rank)
     }
 
     fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {

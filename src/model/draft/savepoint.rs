@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::Draft;
 use super::collections::Collections;
-use super::overlay::RowRange;
+use super::key_changes::RowRange;
 use super::regions::context_for;
 use crate::base::budget::Budget;
 use crate::base::id::Db;

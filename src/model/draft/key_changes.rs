@@ -1,7 +1,7 @@
 //! A draft's rows of one key in their order, to be laid over the stored ones.
 //!
 //! A transaction may change a key a hundred thousand times and read it in between, so no read may cost what all changes
-//! before it do. An overlay is built by the first read in order after a change, and later reads only bring it up to date.
+//! before it do. The order is built by the first read in order after a change, and later reads only bring it up to date.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl RowRange {
 
 /// All but the head row of one key. Index rows are stored only by the apply path; here they follow from their elements.
 #[derive(Default)]
-pub(super) struct Overlay {
+pub(super) struct KeyChanges {
     /// Positions of the draft's rows that were loaded or changed since the last update.
     pub stale: Vec<usize>,
     /// The draft's rows that are not empty.
@@ -89,7 +89,7 @@ pub(super) struct Overlay {
     moves: BTreeMap<Bytes, Moves>,
 }
 
-impl Overlay {
+impl KeyChanges {
     /// Takes in the stale ones of a draft's rows.
     pub fn update(&mut self, head: &Bytes, rows: &[Row]) {
         // Sorting them all again is then cheaper than inserting each.
@@ -176,7 +176,7 @@ impl Overlay {
         }
     }
 
-    /// Adds the draft's rows to a [stored page](Overlay::stored_page), and cuts it to `limit` rows.
+    /// Adds the draft's rows to a [stored page](KeyChanges::stored_page), and cuts it to `limit` rows.
     pub fn lay_over(&self, (mut rows, next): RowPage, range: &RowRange, limit: usize) -> RowPage {
         rows.extend(self.own_rows(&range.until(next.as_ref()), limit.saturating_add(1)));
         rows.sort_by(|a, b| a.0.cmp(&b.0));
