@@ -389,7 +389,10 @@ fn a_scan_that_meets_a_damaged_table_is_served_by_another_owner() {
     scrub(node);
     spoil(node, "rows", "key:0", SMALL);
     assert_eq!(node.wire().say("KEYS *").items().len(), KEYS);
-    assert!(node.figure("redynamo_damage_found_total") > 0);
+    assert!(node.log().contains("Stored data is damaged: a table"));
+    eventually("the table is located and counted", || {
+        node.figure("redynamo_damage_found_total") > 0
+    });
 }
 
 #[test]
