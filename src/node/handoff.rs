@@ -198,8 +198,10 @@ impl Handoff {
     ) -> Vec<BoxFuture<'static, Result<Response, CallError>>> {
         let view = self.core.coordinator.view.load();
         let holders = view.holders(delta.region);
-        // The hint's owner may have left, or no longer hold the region.
-        let to: Vec<NodeId> = if holders.contains(&owner) && view.nodes.contains_key(&owner) {
+        // The hint's owner may have left, or no longer hold the region. It may also be this node: a future owner is still a
+        // stand-in by the old layout.
+        let is_peer = owner != self.core.me && view.nodes.contains_key(&owner);
+        let to: Vec<NodeId> = if is_peer && holders.contains(&owner) {
             vec![owner]
         } else {
             holders

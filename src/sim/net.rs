@@ -315,7 +315,13 @@ impl Net {
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Answered> {
-        let Some(to) = self.addresses.lock().route(from.0, to) else {
+        // A real node has no link to itself either.
+        let Some(to) = self
+            .addresses
+            .lock()
+            .route(from.0, to)
+            .filter(|_| to != from.0)
+        else {
             return ready(Err(CallError::NotSent)).boxed();
         };
         let mut state = self.state.lock();

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
+use redynamo::model::Delta;
 use redynamo::node::Node;
 use redynamo::peer::{Request, Response};
 use redynamo::resp::Reply;
@@ -316,6 +317,22 @@ fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
         cluster.revive(2);
         sleep(10 * took).await;
         assert_eq!(outside(&cluster.world), 0);
+        cluster.world.end();
+    });
+}
+
+#[test]
+fn a_hint_for_the_node_that_keeps_it_does_not_stay() {
+    simulate(async {
+        let cluster = Cluster::start(3, 1).await;
+        let keeper = cluster.node(1);
+        let delta = Delta::new(Region {
+            db: Db(0),
+            partition: Partition(0),
+        });
+        keeper.replica().keep(keeper.me, &delta, 0, false).unwrap();
+        assert_eq!(hints(&cluster.world), 1);
+        handed_off(&cluster.world).await;
         cluster.world.end();
     });
 }
