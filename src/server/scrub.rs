@@ -42,6 +42,19 @@ struct State {
     is_running: bool,
     error: Option<Fault>,
     kept: Option<StoreKept>,
+    /// The damaged values that the last repair could not replace.
+    unrepaired: BTreeSet<DamagedPart>,
+}
+
+impl State {
+    /// Whether there is no result yet. A read that began before a repair registers the replaced copy again, so a value counts
+    /// as damaged only after a repair has failed.
+    fn is_busy<'a>(&self, mut damaged: impl Iterator<Item = &'a DamagedPart>) -> bool {
+        let is_untried = |part: &DamagedPart| {
+            matches!(part, DamagedPart::Value(_)) && !self.unrepaired.contains(part)
+        };
+        self.is_running || self.is_wanted || damaged.any(is_untried)
+    }
 }
 
 impl Scrubs {
@@ -84,23 +97,25 @@ impl Server {
 
     /// Replaces the damaged values that reads have met, for as long as the process runs.
     pub async fn repair_loop(self: Arc<Self>) {
-        let (mut tried, mut pause, mut last) = (BTreeSet::new(), RETRY.0, Instant::now());
+        let (mut pause, mut last) = (RETRY.0, Instant::now());
         loop {
             sleep(LOOK).await;
             let node = self.node();
             let damaged = damaged_values(&node);
-            if !damaged.is_subset(&tried) {
+            if !damaged.is_subset(&self.scrubs.0.lock().unrepaired) {
                 pause = RETRY.0;
             } else if damaged.is_empty() || last.elapsed() < pause {
                 continue;
             }
-            if let Err(fault) = node.coordinator.check_values(ValueScope::Damaged).await {
+            let repaired = node.coordinator.check_values(ValueScope::Damaged).await;
+            self.scrubs.0.lock().unrepaired = repaired.unwrap_or_else(|fault| {
                 tracing::debug!(%fault, "damaged values were not repaired");
-            }
+                damaged
+            });
             if damaged_values(&node).is_empty() {
                 tracing::info!("No large value is damaged any more");
             }
-            (tried, pause, last) = (damaged, (pause * 2).min(RETRY.1), Instant::now());
+            (pause, last) = ((pause * 2).min(RETRY.1), Instant::now());
         }
     }
 
@@ -120,11 +135,9 @@ impl Server {
             return Ok(());
         }
         node.coordinator.check_values(ValueScope::All).await?;
-        if damaged_values(node).is_empty() {
-            return Ok(());
-        }
-        // Takes what was repaired out of the register.
-        node.coordinator.check_values(ValueScope::Damaged).await
+        // The repair loop now looks at the register once more, and takes out what was replaced.
+        self.scrubs.0.lock().unrepaired.clear();
+        Ok(())
     }
 
     async fn check_files(&self, node: &Node) -> Result<(), Fault> {
@@ -172,14 +185,12 @@ impl Server {
         };
         let [bytes, found] = [0, 1].map(|at| until[at].saturating_sub(state.began[at]));
         let error = state.error.as_ref().map(Fault::to_string);
+        let parts = damage.parts();
         Reply::map([
-            ("running", Reply::Bool(state.is_running || state.is_wanted)),
+            ("running", Reply::Bool(state.is_busy(parts.keys()))),
             ("read-bytes", Reply::Int(bytes.cast_signed())),
             ("found", Reply::Int(found.cast_signed())),
-            (
-                "damage",
-                Reply::array(damage.parts().into_values().map(Reply::bulk)),
-            ),
+            ("damage", Reply::array(parts.into_values().map(Reply::bulk))),
             ("refilling", Reply::Bool(damage.is_refilling())),
             ("error", error.map_or(Reply::Nil, Reply::bulk)),
         ])
@@ -192,7 +203,7 @@ impl Server {
         let (parts, kept) = (damage.parts(), state.kept.as_ref());
         let flag = |is_so: bool| u8::from(is_so).to_string();
         [
-            ("scrubbing", flag(state.is_running || state.is_wanted)),
+            ("scrubbing", flag(state.is_busy(parts.keys()))),
             ("damaged", parts.len().to_string()),
             ("damage", parts.into_values().next().unwrap_or_default()),
             (

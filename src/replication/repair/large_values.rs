@@ -25,8 +25,9 @@ pub enum ValueScope {
 }
 
 impl Coordinator {
-    /// Reads large values as background work, and replaces those that are damaged. What no peer has stays in the register.
-    pub async fn check_values(&self, scope: ValueScope) -> Result<(), Fault> {
+    /// Reads large values as background work, and replaces those that are damaged. Returns what no peer has, which stays in
+    /// the register.
+    pub async fn check_values(&self, scope: ValueScope) -> Result<BTreeSet<DamagedPart>, Fault> {
         let damage = self.replica.damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
         met.retain(|part| matches!(part, DamagedPart::Value(_)));
@@ -50,7 +51,7 @@ impl Coordinator {
         }
         // Only now, since several rows may name one blob. The others were repaired, overwritten or deleted.
         met.difference(&left).for_each(|part| damage.forget(part));
-        Ok(())
+        Ok(left)
     }
 
     /// Counts bytes that were read to check them, and waits for the throttle.
