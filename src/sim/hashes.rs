@@ -19,10 +19,14 @@ impl SimClient {
         let ms = 20 + self.rng.below(400);
         match self.rng.below(16) {
             0..=6 => {
-                self.send(Db(0), &[b"HSET", &key, &field, b"1"], &key, |_| {
-                    Deed::Join(field.clone())
-                })
-                .await;
+                let began = self.history.lock().moment();
+                let told = self.ask(Db(0), &[b"HSET", &key, &field, b"1"]).await;
+                if told.reply == Reply::Int(0) {
+                    let what =
+                        format!("{}: HSET found its new field {field:?}", key.escape_ascii());
+                    self.world.oracle.lock().violate(what);
+                }
+                self.note(&key, began, Deed::Join(field), &told);
             }
             7..=8 => {
                 let began = self.history.lock().moment();

@@ -145,10 +145,13 @@ pub async fn run(seed: u64, choice: &Choice) -> Report {
     };
     match rested.await {
         Ok(()) => {
+            // If the owners differ, the histories still tell what that has cost the clients.
+            let converged = converge(&world).await;
             streams::drain(&world, &history).await;
             // What that wrote is on its way.
             sleep(world.config.options.sync_interval).await;
-            let mut found = checks(&world, &history.lock());
+            let mut found = Vec::from_iter(converged.err());
+            found.extend(checks(&world, &history.lock()));
             found.extend(world.drained_nodes_can_join().err());
             found.extend(check::survives_a_restart(&world).err());
             note(found);
@@ -246,16 +249,25 @@ async fn chaos(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(), 
     Ok(())
 }
 
-/// Heals everything, and waits until all owners are equal and every node serves.
-async fn calm(world: &Arc<World>) -> Result<(), String> {
-    world.calm();
+fn healing_time(world: &World) -> Duration {
     let large: u64 = world
         .config
         .old
         .iter()
         .filter(|members| **members >= LARGE)
         .sum();
-    let timeout = HEALING + MOVING_A_MEMBER * large as u32;
+    HEALING + MOVING_A_MEMBER * large as u32
+}
+
+/// Time for what still hides, expires or repairs.
+fn resting_time(world: &World) -> Duration {
+    Duration::from_secs(2) + 4 * world.config.options.max_skew
+}
+
+/// Heals everything, and waits until every node serves.
+async fn calm(world: &Arc<World>) -> Result<(), String> {
+    world.calm();
+    let timeout = healing_time(world);
     world.rests(timeout).await?;
     if !world.settled(timeout).await {
         return Err(format!(
@@ -263,9 +275,7 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             world.unready()
         ));
     }
-    // Time for what still hides, expires or repairs.
-    let rest = Duration::from_secs(2) + 4 * world.config.options.max_skew;
-    sleep(rest).await;
+    sleep(resting_time(world)).await;
     for (at, strict) in world
         .members()
         .into_iter()
@@ -290,8 +300,13 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
         }
     }
     // An idle coordinator may have learned of a later term only by these writes, and must claim again.
-    coordinators_settle(world).await?;
-    let end = Instant::now() + timeout;
+    coordinators_settle(world).await
+}
+
+/// Waits until all owners are equal.
+async fn converge(world: &Arc<World>) -> Result<(), String> {
+    let rest = resting_time(world);
+    let end = Instant::now() + healing_time(world);
     loop {
         sleep(world.config.options.sync_interval).await;
         match check::converged(world).and_then(|()| check::given_back(world)) {

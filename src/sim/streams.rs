@@ -1,6 +1,6 @@
 //! Clients of streams: they add entries, read them as consumers of one group, and acknowledge what they got.
 //!
-//! What was added and acknowledged is there, in the order in which it was added where one coordinator follows the other. The
+//! What was added and acknowledged is there once, in the order in which it was added where one coordinator follows the other. The
 //! group gets every entry. Where nothing goes wrong it gets none again that it has acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,6 +175,9 @@ pub fn check_stream(
     exact: bool,
 ) -> Result<(), String> {
     let place: BTreeMap<&Bytes, usize> = there.iter().zip(0..).collect();
+    if let Some((twice, _)) = there.iter().zip(0..).find(|(it, at)| place[it] != *at) {
+        return Err(format!("{twice:?} was added once and is there twice"));
+    }
     let added: Vec<(&Op, usize)> = ops
         .iter()
         .filter(|op| op.is_acknowledged())
@@ -265,6 +268,10 @@ mod tests {
                 .is_err_and(|why| why.contains("stands before"))
         );
         assert_eq!(check_stream(&ops, &there(&["b", "a"]), false, true), Ok(()));
+        assert!(
+            check_stream(&ops, &there(&["a", "a", "b"]), false, false)
+                .is_err_and(|why| why.contains("twice"))
+        );
         ops.push(give(6, &["a"]));
         assert!(
             check_stream(&ops, &there(&["a", "b"]), true, true)
