@@ -25,13 +25,16 @@ const UNDECIDED: u8 = 2;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
-pub const FEATURES: u64 = REQUIRED_FEATURES | OUTCOMES | IDENTITY | BACKUP_CATALOG;
+pub const FEATURES: u64 = REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG;
 
 /// The node reads the outcome of a forwarded command beside its reply ([`crate::peer::Response::Finished`]).
 pub const OUTCOMES: u64 = 1 << 13;
 
 /// The node reads who has answered its handshake, and checks that itself: see rule 15 (identity).
 pub const IDENTITY: u64 = 1 << 14;
+
+/// The node reads [`crate::peer::Response::Cleared`].
+pub const CLEAR_DOTS: u64 = 1 << 15;
 
 /// The node answers [`crate::peer::Request::BackupCatalog`].
 pub const BACKUP_CATALOG: u64 = 1 << 17;

@@ -16,8 +16,8 @@ pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub use member::{
-    BACKUP_CATALOG, Digest, FEATURES, IDENTITY, Member, MemberState, Membership, OUTCOMES,
-    is_supported,
+    BACKUP_CATALOG, CLEAR_DOTS, Digest, FEATURES, IDENTITY, Member, MemberState, Membership,
+    OUTCOMES, is_supported,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

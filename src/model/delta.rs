@@ -21,7 +21,7 @@ pub struct Delta {
     /// given to): beside them the change is in no conflict. Filled for conditional commands only.
     pub kept: Vec<Dot>,
     /// The first dot that its command gave, if some of them came and went within it: nobody lacks an earlier change for
-    /// want of those.
+    /// want of those. For a clear, see [`Delta::dot_of_clear`].
     pub first: Option<Dot>,
     /// What was replied, if its command must be done once. Told, and not stored.
     pub answered: Option<Box<Answered>>,
@@ -89,6 +89,12 @@ impl Delta {
     pub fn passed(&self, dot: Dot) -> bool {
         self.first
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
+    }
+
+    /// The dot that stands for its clear in clocks, so that `WAIT` can ask who has it. No version has that dot. A node of
+    /// 0.2.0 ignores it, and gains it with the next join of clocks.
+    pub fn dot_of_clear(&self) -> Option<Dot> {
+        self.clear.as_ref().and(self.first)
     }
 
     /// True when it changes nothing.

@@ -19,7 +19,7 @@ use super::backup::{read_catalog, read_frame};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::Clock;
-use crate::cluster::Digest;
+use crate::cluster::{CLEAR_DOTS, Digest};
 use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::dynamo::operate::names_backup;
@@ -207,10 +207,12 @@ impl Node {
             Request::Clear { regions, until_ms } => {
                 let coordinator = self.coordinator.clone();
                 async move {
-                    coordinator
-                        .clear_here(&regions, until_ms)
-                        .await
-                        .map_or_else(refused, |()| Response::Done)
+                    match coordinator.clear_here(&regions, until_ms).await {
+                        Ok(dots) if coordinator.view.load().can(from, CLEAR_DOTS) => {
+                            Response::Cleared(dots)
+                        }
+                        cleared => cleared.map_or_else(refused, |_| Response::Done),
+                    }
                 }
                 .boxed()
             }

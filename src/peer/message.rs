@@ -266,6 +266,8 @@ pub enum Response {
     },
     /// The members that I know now.
     Members(Membership),
+    /// The regions are cleared; these are the [dots](Delta::dot_of_clear) of the clears.
+    Cleared(Vec<(Region, Dot)>),
     /// The result of a command, for a peer that reads [outcomes](crate::cluster::OUTCOMES).
     Finished {
         /// As the client is to see it.

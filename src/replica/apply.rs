@@ -195,6 +195,11 @@ impl Replica {
         }
         let mut row_update = SmallVec::<[RowUpdate; 1]>::new();
         let mut gained = Gained::default();
+        gained.extend(
+            delta
+                .dot_of_clear()
+                .filter(|dot| !state.clock.contains(*dot)),
+        );
         for (row, change) in in_order(&delta.rows) {
             let before = self.rows(state).head(row)?;
             let hides = self.hides_within(state, row, &row_update)?;
@@ -324,10 +329,12 @@ impl Replica {
         .map(drop)
     }
 
-    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB).
+    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB). With
+    /// `issues_dot` the clear gets a [dot](Delta::dot_of_clear).
     pub fn clear<S>(
         &self,
         region: Region,
+        issues_dot: bool,
         replicate: impl FnOnce(Delta) -> S,
     ) -> Result<Option<(Ticket, S)>, Fault> {
         self.intake.check_takes(Intake::Removals)?;
@@ -338,12 +345,21 @@ impl Replica {
             return Ok(None);
         }
         let clear = state.clock.clone();
-        let ticket = self.hide(&mut state, region, &clear)?;
+        let first = issues_dot.then(|| state.dot(state.counter + 1));
+        if let Some(dot) = first {
+            self.identity.cover(dot.actor, dot.counter)?;
+        }
+        let mut ticket = self.hide(&mut state, region, &clear)?;
         state.reset_derived();
+        if let Some(dot) = first {
+            (_, ticket) =
+                self.commit_draft(&mut state, region, SmallVec::new(), dot.counter, None)?;
+        }
         Ok(Some((
             ticket,
             replicate(Delta {
                 clear: Some(clear),
+                first,
                 ..Delta::new(region)
             }),
         )))

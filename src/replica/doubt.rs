@@ -37,7 +37,7 @@ pub(super) fn delta_names_unissued(state: &RegionState, delta: &Delta) -> bool {
         .clear
         .as_ref()
         .is_some_and(|clear| state.has_unissued(clear))
-        || delta.kept.iter().any(unissued)
+        || delta.kept.iter().chain(&delta.dot_of_clear()).any(unissued)
         || delta.rows.iter().any(|(_, change)| {
             change.superseded.iter().any(unissued)
                 || change

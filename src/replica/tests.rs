@@ -151,7 +151,7 @@ fn deltas_under_one_lock_apply_in_order_and_one_that_is_refused_stops_no_other()
 fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     let (_, replica) = new(1);
     set(&replica, "k", "1");
-    replica.clear(REGION, |_| ()).unwrap();
+    replica.clear(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
     let found = replica.hidden_until(REGION).unwrap();
     // On its way to the store, where the purge looks; hidden before it has arrived.
@@ -159,7 +159,7 @@ fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     replica
         .update(REGION, 0, later, Some(|_: Delta, _: bool| ()))
         .unwrap();
-    replica.clear(REGION, |_| ()).unwrap();
+    replica.clear(REGION, false, |_| ()).unwrap();
     assert_eq!(replica.purge(REGION, found, &Bytes::new(), 10), Ok(None));
     replica.committer.commit_pending();
     replica.drop_clear(REGION).unwrap();
@@ -203,7 +203,7 @@ fn what_is_told_twice_is_acknowledged_no_earlier_than_it_is_stored() {
     let (_, writer) = new(1);
     let (_, other) = new(2);
     let written = set(&writer, "k", "v");
-    let (_, cleared) = writer.clear(REGION, |delta| delta).unwrap().unwrap();
+    let (_, cleared) = writer.clear(REGION, false, |delta| delta).unwrap().unwrap();
     for delta in [written, cleared] {
         for _ in 0..2 {
             assert!(other.apply(&delta, 0, false).unwrap().ticket > other.committer.committed());

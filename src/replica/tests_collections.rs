@@ -338,7 +338,7 @@ fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
         )
     });
     let beside = add(&theirs, "k", "beside").unwrap().1.unwrap().0;
-    let (_, clear) = mine.clear(REGION, |delta| delta).unwrap().unwrap();
+    let (_, clear) = mine.clear(REGION, false, |delta| delta).unwrap().unwrap();
     assert_eq!((count(&mine, "k"), mine.tally(REGION).keys), (None, 0));
     apply(&theirs, &clear);
     apply(&mine, &beside);

@@ -55,7 +55,7 @@ impl Side {
     fn step(&mut self, step: Step, key: &str, now: u64, other: &Side) {
         match step {
             Step::Clear => {
-                let cleared = self.replica.clear(REGION, |delta| delta).unwrap();
+                let cleared = self.replica.clear(REGION, false, |delta| delta).unwrap();
                 self.untold.extend(cleared.map(|(_, delta)| delta));
             }
             Step::Tell => self

@@ -66,7 +66,7 @@ fn a_region_whose_clear_never_reached_the_store_is_not_read() {
     let (store, replica) = new(1);
     set(&replica, "k", "v");
     store.fail_writes("no space left");
-    replica.clear(REGION, drop).unwrap();
+    replica.clear(REGION, false, drop).unwrap();
     assert_eq!(text(&replica, "k"), None, "it is on its way");
     replica.committer.commit_pending();
     assert!(no_writes(replica.view(REGION, 0, |view| view.text(b"k"))));
@@ -115,7 +115,9 @@ fn with_little_room_peers_and_deletions_go_on_and_with_less_nothing_does() {
     assert!(no_writes(change(&replica, |draft| draft
         .remove(b"other")
         .map(drop))));
-    assert!(no_writes(replica.apply(&delta, 0, false)) && no_writes(replica.clear(REGION, drop)));
+    assert!(
+        no_writes(replica.apply(&delta, 0, false)) && no_writes(replica.clear(REGION, false, drop))
+    );
     assert!(
         replica.intake().check_sound().is_ok() && replica.snapshot(REGION).is_ok(),
         "what is stored is told"

@@ -207,7 +207,7 @@ fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
 
     let attempt = last(&set(&one, "k", "once more"));
     other
-        .clear(REGION, |cleared| apply(&one, &cleared))
+        .clear(REGION, false, |cleared| apply(&one, &cleared))
         .unwrap()
         .unwrap();
     assert!(one.has_learned_since(REGION, attempt));

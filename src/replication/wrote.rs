@@ -46,6 +46,12 @@ impl From<Option<(Region, Dot)>> for Wrote {
     }
 }
 
+impl From<Vec<(Region, Dot)>> for Wrote {
+    fn from(writes: Vec<(Region, Dot)>) -> Wrote {
+        Wrote(writes.into())
+    }
+}
+
 impl<'a> FromIterator<&'a Wrote> for Wrote {
     fn from_iter<I: IntoIterator<Item = &'a Wrote>>(parts: I) -> Wrote {
         Wrote(parts.into_iter().flat_map(|it| &it.0).copied().collect())

@@ -97,7 +97,7 @@ fn a_flush_that_reaches_a_former_coordinator_is_passed_on_and_deposes_nobody() {
             assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
             let other = world.node(other).unwrap().0.coordinator.clone();
             let cleared = other.clear_here(&[Region { db, partition }], None).await;
-            assert_eq!(cleared, Ok(()));
+            assert_eq!(cleared.map(|dots| dots.len()), Ok(1));
             assert_eq!(send(&world, 0, "GET k").await, Reply::Nil);
             assert_eq!(term(), before);
         }

@@ -272,7 +272,7 @@ fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
             };
             let regions = [lost, pulled];
             let flush = first.coordinator.clear_here(&regions, None);
-            assert_eq!(tokio::join!(biased; flush, claim_again).0, Ok(()));
+            assert_eq!(tokio::join!(biased; flush, claim_again).0.err(), None);
             sleep(Duration::from_secs(5)).await;
             assert_eq!(send(&world, 1, &format!("GET {key}")).await, Reply::Nil);
             world.end();

@@ -53,14 +53,26 @@ fn a_replica_that_missed_any_write_counts_only_when_it_has_caught_up() {
         ("SET k w", Some(0)),
         ("DEL k", Some(0)),
         ("SET k w", Some(1)),
+        ("FLUSHDB", None),
+        ("FLUSHDB", Some(0)),
+        ("FLUSHDB", Some(1)),
     ] {
         simulate(async move {
             let mut config = config(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
             let cluster = Cluster::of(config, 1).await;
             let (node, mut writes) = (cluster.node(0), ConnectionWrites::default());
-            let mut write = async |db, words| {
-                let finished = node.coordinator.run(task(db, words)).await;
+            let mut write = async |db, words: &str| {
+                let finished = if words == "FLUSHDB" {
+                    // Through another node, which learns of the clear from the coordinator's answer.
+                    let (other, call) = (cluster.node(1), ClusterCall::Flush(Some(Db(db))));
+                    other
+                        .coordinator
+                        .sweep(call, task(db, words), writes.clone())
+                        .await
+                } else {
+                    node.coordinator.run(task(db, words)).await
+                };
                 assert!(!finished.reply.is_error(), "{finished:?}");
                 writes.note(&finished.wrote, false);
             };

@@ -30,7 +30,7 @@ impl Response {
             }
             Response::Reply { reply, wrote } => {
                 out.put_u8(3);
-                put_wrote(out, *wrote);
+                put_option(out, wrote.as_ref(), put_write);
                 reply.put(out);
             }
             Response::Finished {
@@ -40,8 +40,12 @@ impl Response {
             } => {
                 out.put_u8(31);
                 out.put_u8(outcome.number());
-                put_wrote(out, *wrote);
+                put_option(out, wrote.as_ref(), put_write);
                 reply.put(out);
+            }
+            Response::Cleared(dots) => {
+                out.put_u8(32);
+                put_all(out, dots, put_write);
             }
             Response::Done => out.put_u8(4),
             Response::UpTo(acknowledgement) => {
@@ -185,13 +189,13 @@ impl Response {
             },
             2 => Response::Members(Membership::read(reader)?),
             3 => Response::Reply {
-                wrote: read_wrote(reader)?,
+                wrote: read_option(reader, read_write)?,
                 reply: Reply::read(reader)?,
             },
             31 => Response::Finished {
                 outcome: CommandOutcome::of_number(reader.u8()?)
                     .ok_or(DecodeError::Unknown("outcome"))?,
-                wrote: read_wrote(reader)?,
+                wrote: read_option(reader, read_write)?,
                 reply: Reply::read(reader)?,
             },
             4 => Response::Done,
@@ -228,6 +232,7 @@ impl Response {
                 next_deadline: reader.u64()?,
                 siblings: reader.u64()?,
             }),
+            32 => Response::Cleared(read_all(reader, read_write)?),
             14 => Response::NonVoting,
             15 => Response::Deposed(read_term(reader)?),
             16 => Response::Conflict,
@@ -257,15 +262,11 @@ impl Response {
     }
 }
 
-fn put_wrote(out: &mut BytesMut, wrote: Option<(Region, Dot)>) {
-    put_option(out, wrote.as_ref(), |out, (region, dot)| {
-        put_region(*region, out);
-        dot.put(out);
-    });
+fn put_write(out: &mut BytesMut, (region, dot): &(Region, Dot)) {
+    put_region(*region, out);
+    dot.put(out);
 }
 
-fn read_wrote(reader: &mut Reader) -> Decoded<Option<(Region, Dot)>> {
-    read_option(reader, |reader| {
-        Ok((read_region(reader)?, Dot::read(reader)?))
-    })
+fn read_write(reader: &mut Reader) -> Decoded<(Region, Dot)> {
+    Ok((read_region(reader)?, Dot::read(reader)?))
 }

@@ -308,7 +308,7 @@ fn values_that_are_hidden_or_forgotten_give_their_room_back() {
     };
     let (_, cleared) = new(1);
     fill(&cleared);
-    let (ticket, ()) = cleared.clear(REGION, drop).unwrap().unwrap();
+    let (ticket, ()) = cleared.clear(REGION, false, drop).unwrap().unwrap();
     // Written over while it is hidden, before any purge has come by.
     set(&cleared, noise(1, 0));
     cleared.committer().commit_pending();

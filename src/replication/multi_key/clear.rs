@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::scan::ScanScope;
 use super::sweep_error::SweepError;
 use crate::base::id::{Db, NodeId, Region, Term};
+use crate::causality::Dot;
 use crate::model::Delta;
 use crate::peer::{Request, Response};
 use crate::replication::write::fan_out::{FanOut, FanOutResult, Under};
@@ -33,8 +34,11 @@ struct Clearing {
     fan_out: Box<FanOut>,
 }
 
+/// The [dots](Delta::dot_of_clear) of clears.
+type ClearDots = Vec<(Region, Dot)>;
+
 /// The answer of a node that was asked to clear.
-type ClearAnswer = BoxFuture<'static, Result<(), SweepError>>;
+type ClearAnswer = BoxFuture<'static, Result<ClearDots, SweepError>>;
 
 impl Coordinator {
     pub(super) async fn flush(self: &Arc<Self>, scope: ScanScope, which: Option<Db>) -> Finished {
@@ -54,8 +58,10 @@ impl Coordinator {
             }
         });
         // Some nodes may have cleared their regions although another failed.
-        let done: Result<(), SweepError> = join_all(asked).await.into_iter().collect();
-        done.map_or_else(Finished::unknown, |()| Reply::ok().into())
+        let done: Result<Vec<_>, _> = join_all(asked).await.into_iter().collect();
+        done.map_or_else(Finished::unknown, |dots| {
+            Finished::done(Reply::ok(), dots.concat())
+        })
     }
 
     /// Asks another node to clear regions; the request leaves at once.
@@ -71,7 +77,8 @@ impl Coordinator {
         async move {
             let timeout = this.timeout * (BEGINNING + CLEARING);
             match this.within(None, timeout, call).await {
-                Ok(Ok(Response::Done)) => Ok(()),
+                Ok(Ok(Response::Cleared(dots))) => Ok(dots),
+                Ok(Ok(Response::Done)) => Ok(Vec::new()),
                 Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
                 _ => Err(SweepError::ClearUnanswered(node)),
             }
@@ -84,14 +91,15 @@ impl Coordinator {
         self: &Arc<Self>,
         regions: &[Region],
         until_ms: Option<u64>,
-    ) -> Result<(), SweepError> {
+    ) -> Result<ClearDots, SweepError> {
         let latest = self.env.uptime_ms() + (self.timeout * BEGINNING).as_millis() as u64;
         let until_ms = until_ms.unwrap_or(latest);
         let mut passed_on = Vec::new();
         let own = self
             .clear_or_pass_on(regions, until_ms, &mut passed_on)
             .await;
-        join_all(passed_on).await.into_iter().chain([own]).collect()
+        let all: Result<Vec<_>, _> = join_all(passed_on).await.into_iter().chain([own]).collect();
+        Ok(all?.concat())
     }
 
     async fn clear_or_pass_on(
@@ -99,7 +107,7 @@ impl Coordinator {
         regions: &[Region],
         until_ms: u64,
         passed_on: &mut Vec<ClearAnswer>,
-    ) -> Result<(), SweepError> {
+    ) -> Result<ClearDots, SweepError> {
         let known: Vec<Region> = regions
             .iter()
             .copied()
@@ -108,7 +116,7 @@ impl Coordinator {
         let deadline = Instant::now() + self.timeout * CLEARING;
         let _epoch = self.view.load().epoch.clone();
         let _pinned = self.syncs.pin(&known);
-        let mut left = known;
+        let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
             let whole = match self.syncs.claim_and_catch_up(&left).await {
@@ -119,7 +127,7 @@ impl Coordinator {
                 }
                 caught_up => caught_up?,
             };
-            left = self.clear_once(&left, &whole, deadline).await?;
+            left = self.clear_once(&left, &whole, deadline, &mut dots).await?;
             if left.is_empty() {
                 break;
             }
@@ -133,7 +141,7 @@ impl Coordinator {
         }
         // A client that waits in a group that is gone is told so.
         self.waiters.mend_queues().await;
-        Ok(())
+        Ok(dots)
     }
 
     /// Takes out the regions that another node coordinates by now, and asks that node: each claim of this one would depose
@@ -168,6 +176,7 @@ impl Coordinator {
         regions: &[Region],
         whole: &BTreeMap<Region, Term>,
         deadline: Instant,
+        dots: &mut ClearDots,
     ) -> Result<Vec<Region>, SweepError> {
         let mut clearing = Vec::new();
         let mut empty = Vec::new();
@@ -196,13 +205,15 @@ impl Coordinator {
                 let fan_out = self.replicate_to_slots(&replica_slots, delta.clone(), under, false);
                 (delta, fan_out)
             };
-            let cleared = self.replica.clear(*region, tell)?;
+            let issues_dot = view.holders(*region).len() > 1 && self.may_give_dots();
+            let cleared = self.replica.clear(*region, issues_dot, tell)?;
             match cleared {
                 Some((ticket, (delta, mut fan_out))) => {
                     fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
                     if let Some(term) = term {
                         self.doubt_if_deposed(*region, term, &mut fan_out);
                     }
+                    dots.extend(delta.dot_of_clear().map(|dot| (*region, dot)));
                     clearing.push(Clearing {
                         delta,
                         under,
