@@ -147,9 +147,7 @@ impl Quorums {
 
     /// What a command needs for a read: never more replicas than there are owners, never none.
     pub fn read(&self, task: &Task, owners: usize) -> Need {
-        let set = self
-            .of(task.db)
-            .map_or(1, |setting| setting.read.load(Ordering::Relaxed));
+        let set = self.read_of(task.db);
         Need::of(
             task.quorum.read.unwrap_or(set),
             owners,
@@ -181,6 +179,12 @@ impl Quorums {
             zones,
             ..Need::of(self.write_of(db), owners, self.is_strict(db))
         }
+    }
+
+    /// The R that a database is set to.
+    pub fn read_of(&self, db: Db) -> u8 {
+        self.of(db)
+            .map_or(1, |setting| setting.read.load(Ordering::Relaxed))
     }
 
     /// The least W that any database is set to but for those `dbs_with_own_n`, if there are others.

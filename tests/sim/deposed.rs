@@ -6,9 +6,10 @@ use bytes::Bytes;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::model::{Delta, Draft, Ttl};
 use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY, bulk};
+use super::ranked::{Cluster, SLOPPY, bulk, starts_with};
 use super::scenarios::config;
 use super::simulate;
 
@@ -67,6 +68,22 @@ fn a_sloppy_write_that_changes_nothing_is_answered_while_the_other_owners_are_aw
         sleep(Duration::from_secs(5)).await;
         assert_eq!(cluster.ask(0, SLOPPY, "SET k w NX").await, Reply::Nil);
         assert_eq!(cluster.ask(0, SLOPPY, "DBSIZE").await, Reply::Int(1));
+        cluster.world.end();
+    });
+}
+
+#[test]
+fn a_node_that_is_cut_off_answers_no_sloppy_scan() {
+    simulate(async {
+        let cluster = Cluster::start(3, 1).await;
+        assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
+        (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
+        cluster.follows(1, 1).await;
+        assert_eq!(cluster.insist(1, SLOPPY, "SET new v").await, Reply::ok());
+        for words in ["KEYS *", "SCAN 0", "DBSIZE", "RANDOMKEY", "DEL new"].repeat(3) {
+            let answer = cluster.ask(0, SLOPPY, words).await;
+            assert!(starts_with(&answer, "NOREPLICAS"), "{words}: {answer:?}");
+        }
         cluster.world.end();
     });
 }

@@ -25,11 +25,18 @@ impl HeldLeases {
     /// The regions that this node may not answer for as a whole. In a sloppy database the owners that can be reached will do.
     pub(in crate::replication) async fn doubtful(&self, held: &[(Region, Term)]) -> Vec<Region> {
         let mut doubtful = self.unconfirmed(held).await;
-        doubtful.retain(|region| {
-            let latest = self.core.replica.terms().latest(region.partition);
-            self.core.quorums.is_strict(region.db) || !held.contains(&(*region, latest))
-        });
+        doubtful.retain(|region| self.is_doubtful(*region, held));
         doubtful
+    }
+
+    /// Whether an unconfirmed region is strict, or known to have a later term.
+    pub(in crate::replication) fn is_doubtful(
+        &self,
+        region: Region,
+        held: &[(Region, Term)],
+    ) -> bool {
+        let latest = self.core.replica.terms().latest(region.partition);
+        self.core.quorums.is_strict(region.db) || !held.contains(&(region, latest))
     }
 
     /// Whether this node has every acknowledged write that `peer` has as an owner of a region.

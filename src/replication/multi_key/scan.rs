@@ -304,7 +304,7 @@ impl Coordinator {
         let _pinned = self.syncs.pin(&[region]);
         // Leases spare the next pages their question.
         self.leases.cover_read(&self.view.load(), region, 2);
-        self.syncs.catch_up(&[region]).await?;
+        self.syncs.catch_up_to_read(&[region]).await?;
         let now = self.env.now_ms();
         if self.replica.tally(region).keys == 0 {
             return Ok((Vec::new(), None));
@@ -409,7 +409,7 @@ impl Coordinator {
     pub async fn tally_here(self: &Arc<Self>, regions: &[Region]) -> Result<Tally, SweepError> {
         self.replica.intake().check_sound()?;
         let _pinned = self.syncs.pin(regions);
-        self.syncs.catch_up(regions).await?;
+        self.syncs.catch_up_to_read(regions).await?;
         let known = regions.iter().filter(|region| self.replica.knows(**region));
         Ok(known.fold(Tally::default(), |mut sum, region| {
             sum.add(&self.replica.tally(*region));

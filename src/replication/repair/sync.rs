@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt, stream};
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
 
 use super::throttle::Work;
 use crate::base::id::{NodeId, Partition, Region, Term};
@@ -42,7 +42,7 @@ const fn side_by_side(work: Work) -> usize {
 /// Why this node cannot speak for whole regions yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CatchUpError {
-    /// A strict database needs more owners than could be pulled from.
+    /// The quorum needs more replicas than could be pulled from.
     #[error("this node has not caught up with the others: too few replicas answered")]
     FewAnswers,
     /// The pull did not end in time.
@@ -145,10 +145,76 @@ impl Syncs {
     /// it pulls from enough other owners: otherwise a scan would miss acknowledged writes. In a
     /// sloppy quorum any reachable replica will do.
     pub async fn catch_up(&self, regions: &[Region]) -> Result<(), CatchUpError> {
+        self.catch_up_with_owners(regions).await.map(drop)
+    }
+
+    /// Prepares a scan: like [`Syncs::catch_up`], but where too few owners answer, R replicas must, as for any sloppy read.
+    pub async fn catch_up_to_read(&self, regions: &[Region]) -> Result<(), CatchUpError> {
+        for some in self
+            .catch_up_with_owners(regions)
+            .await?
+            .chunks(ROOTS_AT_ONCE)
+        {
+            let asked: Vec<_> = some
+                .iter()
+                .map(|region| self.hear_read_quorum(*region))
+                .collect();
+            try_join_all(asked).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the sloppy regions for which too few owners have answered.
+    async fn catch_up_with_owners(&self, regions: &[Region]) -> Result<Vec<Region>, CatchUpError> {
         let (whole, mut lacking) = self.by_authority(regions);
-        lacking.extend(self.leases.doubtful(&whole).await);
+        let unconfirmed = self.leases.unconfirmed(&whole).await.into_iter();
+        let (doubtful, mut unheard): (Vec<_>, _) =
+            unconfirmed.partition(|it| self.leases.is_doubtful(*it, &whole));
+        lacking.extend(doubtful);
         let no_claim = |_| std::future::ready(BTreeMap::new());
-        self.pull_after(no_claim, &lacking, regions).await.map(drop)
+        if self
+            .pull_after(no_claim, &lacking, regions)
+            .await?
+            .is_none()
+        {
+            unheard.extend(lacking);
+        }
+        Ok(unheard)
+    }
+
+    async fn hear_read_quorum(&self, region: Region) -> Result<(), CatchUpError> {
+        let view = self.core.view.load_full();
+        let need =
+            usize::from(self.core.quorums.read_of(region.db)).min(view.ring.owner_count(region));
+        let (mut heard, mut asked) = (0, FuturesUnordered::new());
+        for slot in view.replica_slots(region).to_vec() {
+            match (slot.counts(0, false), slot.node == view.me) {
+                (true, true) => heard += 1,
+                (true, false) => asked.push(self.hear_replica(slot.node, region)),
+                (false, _) => {}
+            }
+        }
+        while heard < need {
+            heard += usize::from(asked.next().await.ok_or(CatchUpError::FewAnswers)?);
+        }
+        Ok(())
+    }
+
+    /// Whether this node now has all that a replica has. Clocks tell that: a stand-in's digest always differs.
+    async fn hear_replica(&self, peer: NodeId, region: Region) -> bool {
+        let hearing = async {
+            let Ok(Response::Snapshot(theirs)) =
+                self.core.env.call(peer, &Request::Snapshot(region)).await
+            else {
+                return false;
+            };
+            self.core.replica.clock(region).covers(&theirs.clock)
+                || self.sync_region(peer, region, Work::CatchUp).await.is_ok()
+        };
+        self.core
+            .within(Some(region), self.core.timeout, hearing)
+            .await
+            .unwrap_or(false)
     }
 
     /// Prepares a clear: like [`Syncs::catch_up`], but claims a term before it pulls, or the clear would leave what another
@@ -162,7 +228,10 @@ impl Syncs {
     ) -> Result<BTreeMap<Region, Term>, CatchUpError> {
         let (mut whole, lacking) = self.by_authority(regions);
         let claim = |partitions: Vec<Partition>| async move { self.terms.claim(&partitions).await };
-        let holds = self.pull_after(claim, &lacking, regions).await?;
+        let holds = self
+            .pull_after(claim, &lacking, regions)
+            .await?
+            .unwrap_or_default();
         let claimed = |region: &Region| Some((*region, holds.get(&region.partition)?.term));
         whole.extend(lacking.iter().filter_map(claimed));
         for (partition, granted_term) in &holds {
@@ -185,15 +254,15 @@ impl Syncs {
     }
 
     /// Runs `claim` for the partitions of `lacking`, pulls them, and returns the terms for which enough was pulled. Too
-    /// few answers are an error only if one of the command's `regions` is strict.
+    /// few answers are an error only if one of the command's `regions` is strict, and give none otherwise.
     async fn pull_after<Claiming: Future<Output = BTreeMap<Partition, GrantedTerm>>>(
         &self,
         claim: impl FnOnce(Vec<Partition>) -> Claiming,
         lacking: &[Region],
         regions: &[Region],
-    ) -> Result<BTreeMap<Partition, GrantedTerm>, CatchUpError> {
+    ) -> Result<Option<BTreeMap<Partition, GrantedTerm>>, CatchUpError> {
         if lacking.is_empty() {
-            return Ok(BTreeMap::new());
+            return Ok(Some(BTreeMap::new()));
         }
         let strict = regions
             .iter()
@@ -208,8 +277,8 @@ impl Syncs {
             (enough, holds)
         };
         match self.core.within(None, self.core.timeout * 5, pulling).await {
-            Ok((true, holds)) => Ok(holds),
-            Ok((false, _)) if !strict => Ok(BTreeMap::new()),
+            Ok((true, holds)) => Ok(Some(holds)),
+            Ok((false, _)) if !strict => Ok(None),
             Ok((false, _)) => Err(CatchUpError::FewAnswers),
             Err(_) => Err(CatchUpError::TooMuch),
         }
