@@ -23,6 +23,8 @@ jobs:
         with:
           # The long tier builds the former release from history.
           fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+        if: env.TIER == 'long'
       # The tests make namespaces and mounts, which takes root.
       - name: .ci/run
         run: |

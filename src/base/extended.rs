@@ -2,7 +2,7 @@
 //!
 //! Redis adds floats in this format, and prints 17 digits after the point, so its rounding errors are visible from
 //! about 100 upwards. To answer byte for byte what Redis answers, the same arithmetic is done here: correctly rounded
-//! reading, addition, exact printing. Deliberately absent: every other operation, and not-a-number (Redis refuses it
+//! reading, addition, comparison, exact printing. Deliberately absent: every other operation, and not-a-number (Redis refuses it
 //! everywhere).
 //!
 //! Work and memory are bounded by the length of the text (at most 5 KiB) and by the format's range (about 5000 digits).
@@ -38,7 +38,36 @@ enum Magnitude {
     Infinite,
 }
 
+impl std::ops::Neg for Extended {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        Extended {
+            negative: !self.negative,
+            ..self
+        }
+    }
+}
+
 impl Extended {
+    /// Zero.
+    pub const ZERO: Self = Self::positive(0, LEAST_EXPONENT);
+    /// The largest finite number.
+    pub const MAX: Self = Self::positive(u64::MAX, GREATEST_EXPONENT);
+
+    const fn positive(mantissa: u64, exponent: i64) -> Self {
+        Extended {
+            negative: false,
+            magnitude: Magnitude::Finite { mantissa, exponent },
+        }
+    }
+
+    /// Whether this is less than `other`. With gradual underflow, only equal numbers differ by zero.
+    pub fn is_below(self, other: Self) -> bool {
+        self.add(-other)
+            .is_some_and(|it| it.negative && !it.is_zero())
+    }
+
     /// The number that `text` is, as C's `strtold` reads it, correctly rounded. `None` for what is no number, has
     /// spaces, or is finite and does not fit the range.
     pub fn parse(text: &[u8]) -> Option<Self> {

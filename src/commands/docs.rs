@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::acl::{access_words, access_words_of_call, categories};
 use super::all;
-use super::core::spec::{Across, Combine, Keys, Spec};
+use super::core::spec::{Across, Combine, KeySearch, Keys, Spec};
 use super::core::syntax::{Argument, ArgumentKind, parse};
 use crate::resp::Reply;
 
@@ -162,10 +162,10 @@ fn argument(argument: Argument, key_spec: i64) -> Reply {
 fn range(spec: &Spec) -> (i64, i64, i64) {
     let shortest = vec![Bytes::new(); spec.arity.unsigned_abs().into()];
     match spec.keys {
-        Keys::Found(find) if let [only] = find(&shortest)[..] => (int(only), int(only), 1),
+        Keys::Found(find, _) if let [only] = find(&shortest)[..] => (int(only), int(only), 1),
         Keys::Range { first, last, step } => (int(first), last as i64, int(step)),
         Keys::Counted { beside: true, .. } => (1, 1, 1),
-        Keys::None | Keys::Counted { .. } | Keys::Found(_) => (0, 0, 0),
+        Keys::None | Keys::Counted { .. } | Keys::Found(..) => (0, 0, 0),
     }
 }
 
@@ -205,25 +205,9 @@ fn flags(words: &[&'static str]) -> Reply {
 fn key_specs(spec: &Spec) -> Vec<Reply> {
     match spec.keys {
         Keys::None => Vec::new(),
-        Keys::Found(_) => vec![key_spec(
-            access(spec, 0),
-            typed("unknown", Vec::new()),
-            typed("unknown", Vec::new()),
-        )],
-        Keys::Counted { at, beside } => {
-            let number = [
-                ("keynumidx", Reply::Int(0)),
-                ("firstkey", Reply::Int(1)),
-                ("keystep", Reply::Int(1)),
-            ];
-            let counted = key_spec(
-                access(spec, usize::from(beside)),
-                index(at),
-                typed("keynum", number.into()),
-            );
-            let first = beside.then(|| key_spec(access(spec, 0), index(1), within(0, 1)));
-            first.into_iter().chain([counted]).collect()
-        }
+        Keys::Found(_, searches) => searched(spec, searches),
+        Keys::Counted { at, beside: false } => searched(spec, &[KeySearch::Counted(at, 1)]),
+        Keys::Counted { at, .. } => searched(spec, &[KeySearch::At(1), KeySearch::Counted(at, 1)]),
         Keys::Range { first, last, .. } if spec.access.len() > 1 => (0..spec.access.len())
             .map(|at| {
                 // The last one is for all keys that follow.
@@ -235,7 +219,7 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
                 key_spec(
                     access(spec, at),
                     index(first.saturating_add(at)),
-                    within(last, 1),
+                    within(last, 1, 0),
                 )
             })
             .collect(),
@@ -249,10 +233,41 @@ fn key_specs(spec: &Spec) -> Vec<Reply> {
             vec![key_spec(
                 access(spec, 0),
                 index(first),
-                within(last, int(step)),
+                within(last, int(step), 0),
             )]
         }
     }
+}
+
+fn searched(spec: &Spec, searches: &[KeySearch]) -> Vec<Reply> {
+    let keyword = |word, from| {
+        typed(
+            "keyword",
+            vec![
+                ("keyword", Reply::bulk_static(word)),
+                ("startfrom", Reply::Int(from)),
+            ],
+        )
+    };
+    let described = |(nth, search): (usize, &KeySearch)| {
+        let (begin, find) = match *search {
+            KeySearch::At(at) => (index(at), within(0, 1, 0)),
+            KeySearch::Counted(at, step) => {
+                let number = [("keynumidx", 0), ("firstkey", 1), ("keystep", int(step))];
+                let number = number.map(|(name, value)| (name, Reply::Int(value)));
+                (index(at), typed("keynum", number.into()))
+            }
+            KeySearch::After(word, from) => (keyword(word, from), within(0, 1, 0)),
+            KeySearch::AllAfter(word, from) => (keyword(word, from), within(-1, 1, 0)),
+            KeySearch::HalfAfter(word, from) => (keyword(word, from), within(-1, 1, 2)),
+            KeySearch::Unknown => (typed("unknown", Vec::new()), typed("unknown", Vec::new())),
+        };
+        let mut words = access_words(spec, nth).to_vec();
+        // A search backwards stops at a key that is spelled like the word.
+        words.extend(matches!(search, KeySearch::AllAfter(_, ..0)).then_some("incomplete"));
+        key_spec(flags(&words), begin, find)
+    };
+    searches.iter().enumerate().map(described).collect()
 }
 
 fn key_spec(flags: Reply, begin: Reply, find: Reply) -> Reply {
@@ -267,13 +282,13 @@ fn index(first: usize) -> Reply {
     typed("index", vec![("index", Reply::Int(int(first)))])
 }
 
-fn within(last: i64, step: i64) -> Reply {
+fn within(last: i64, step: i64, limit: i64) -> Reply {
     typed(
         "range",
         vec![
             ("lastkey", Reply::Int(last)),
             ("keystep", Reply::Int(step)),
-            ("limit", Reply::Int(0)),
+            ("limit", Reply::Int(limit)),
         ],
     )
 }

@@ -127,7 +127,11 @@ pub fn may_change_nothing(spec: &Spec) -> bool {
 
 /// Whether a command that [may change nothing](may_change_nothing) has left this key as it was.
 pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
-    spec.has(Mark::Bookkeeping) || became.looks_as_before(now)
+    if spec.has(Mark::Bookkeeping) {
+        !super::stream::has_lost_entries(became, now)
+    } else {
+        became.looks_as_before(now)
+    }
 }
 
 /// The events for expired data that was deleted since the draft was saved: a key, or hash fields
@@ -192,6 +196,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(
                     Events::Writes(_)
                     | Events::WritesList(_)
+                    | Events::Amends(_)
                     | Events::Expiry
                     | Events::StoringStep,
                 )
@@ -218,6 +223,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(
                     Events::Writes(_)
                     | Events::WritesList(_)
+                    | Events::Amends(_)
                     | Events::Edits(_)
                     | Events::Computed(_),
                 )
@@ -227,6 +233,10 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                     }
                     if expires && before != Some(end) && class == Classes::STRING {
                         add(Classes::GENERIC, word(b"expire"));
+                    } else if matches!(spec.events, Some(Events::Amends(_)))
+                        && before.is_some_and(|it| it != end)
+                    {
+                        add(Classes::GENERIC, word(b"persist"));
                     }
                 }
             }
@@ -280,6 +290,7 @@ fn own_events(call: &Call, became: &Became, now: u64) -> SmallVec<[Bytes; 2]> {
             .into_iter()
             .map(Bytes::from)
             .collect(),
+        Some(Events::Amends(name)) => smallvec![name(call).into()],
         _ => smallvec![own_event(call.spec)],
     }
 }
@@ -319,6 +330,13 @@ mod tests {
             (&["SETEX k 100 w"], "SET k v KEEPTTL", &["set"]),
             (&["SET k 1"], "DECRBY k 2", &["incrby"]),
             (&["SET k 1"], "INCRBYFLOAT k 2", &["incrbyfloat"]),
+            (&["SET k 1"], "INCREX k EX 9", &["incrby", "expire"]),
+            (&["SETEX k 9 1"], "INCREX k BYFLOAT 1", &["incrbyfloat"]),
+            (&["SETEX k 9 1"], "INCREX k PERSIST", &["incrby", "persist"]),
+            (&["SET k 1"], "INCREX k PXAT 1", &["del"]),
+            (&["SET k 1"], "INCREX k UBOUND 1", &[]),
+            (&["SET k v"], "DELEX k IFEQ v", &["del"]),
+            (&["XADD k 1 f v"], "XDELEX k IDS 1 1", &["xdel"]),
             (&["SET k v"], "APPEND k w", &["append"]),
             (&["SET k v"], "SETRANGE k 1 w", &["setrange"]),
             (&[], "SETBIT k 1 1", &["new", "setbit"]),

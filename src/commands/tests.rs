@@ -558,7 +558,8 @@ fn keys_stand_where_arguments_must() {
             assert!(spec.allows(least), "{name}");
         }
         // What the patterns of SORT_RO name is no argument, and the flag says so.
-        let moves = matches!(spec.keys, Keys::Found(_) | Keys::Counted { .. }) || name == "sort_ro";
+        let moves =
+            matches!(spec.keys, Keys::Found(..) | Keys::Counted { .. }) || name == "sort_ro";
         assert_eq!(moves, spec.flags.has(Flags::MOVABLEKEYS), "{name}");
         if let Across::Split(_) = spec.across {
             assert!(matches!(spec.keys, Keys::Range { last: -1, .. }), "{name}");

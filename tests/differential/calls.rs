@@ -12,6 +12,8 @@ use redynamo::commands::core::spec::{Group, Handler, Spec};
 use redynamo::commands::core::syntax::{Argument, ArgumentKind, parse};
 use redynamo::commands::{all, resolve};
 
+use super::newer::OPTIONS;
+
 /// Commands that are not called, and why.
 const LEFT_OUT: &[(&str, &str)] = &[
     ("SCAN", "walks all keys, in an order of its own"),
@@ -111,8 +113,13 @@ const LIFE: i64 = 1_000_000;
 const APART: i64 = 1_000;
 
 impl Caller {
-    /// One that draws from what `knows` knows.
-    pub fn new(mut knows: impl FnMut(&str) -> bool) -> Caller {
+    /// One that draws from what `knows` knows, with the options of Redis 7.
+    pub fn new(knows: impl FnMut(&str) -> bool) -> Caller {
+        Caller::without(OPTIONS, knows)
+    }
+
+    /// One that uses none of these words without a value, nor any choice that begins with one.
+    pub fn without(options: &[&str], mut knows: impl FnMut(&str) -> bool) -> Caller {
         let called = |spec: &&'static Spec| {
             let of_data = matches!(spec.run, Handler::Read(_) | Handler::Write(_))
                 && spec.group != Group::Dynamo;
@@ -122,7 +129,9 @@ impl Caller {
         let specs = all()
             .flat_map(|spec| std::iter::once(spec).chain(spec.children))
             .filter(called);
-        let specs = specs.map(|spec| (spec, parse(spec))).collect();
+        let specs = specs
+            .map(|spec| (spec, pruned(parse(spec), options, false)))
+            .collect();
         Caller {
             rng: Rng::new(0),
             specs,
@@ -187,7 +196,8 @@ impl Caller {
     /// Gives ranges by score or by name the bounds that they take.
     fn bound(&mut self, spec: &Spec, words: &mut [String]) {
         let has = |option: &str| words.iter().any(|word| word == option);
-        let pool = if spec.name.contains("LEX") || has("BYLEX") {
+        let pool = if (spec.group == Group::SortedSet && spec.name.contains("LEX")) || has("BYLEX")
+        {
             NAMES
         } else if has("BYSCORE") {
             BOUNDS
@@ -257,7 +267,7 @@ impl Caller {
         let name = argument.name.as_str();
         match (argument.kind, spec.group, name) {
             (ArgumentKind::Key, ..) => return self.key(spec),
-            (_, _, "numkeys" | "numfields") => {
+            (_, _, "numkeys" | "numfields" | "numids") => {
                 let times = 1 + self.rng.below(3) as usize;
                 self.times = Some(times);
                 return times.to_string();
@@ -306,6 +316,12 @@ impl Caller {
                 &["0", "1", "100", "200.5", "3000", "1000000", "-1"]
             }
             (_, _, "score" | "weight") => FLOATS,
+            (_, _, "integer" | "lowerbound" | "upperbound") if self.rng.chance(0.15) => LARGE,
+            (_, _, "lowerbound" | "upperbound") => NUMBERS,
+            // Those of "a" and "1".
+            (_, _, "ifdeq-digest" | "ifdne-digest") => {
+                &["e6c632b61e964e1f", "65CD25028F98F158", "e6"]
+            }
             (_, _, "min" | "max") => BOUNDS,
             (_, _, "encoding") => &[
                 "i5", "u8", "u3", "i64", "u63", "u64", "i16", "u1", "i0", "x",
@@ -378,6 +394,18 @@ impl Caller {
     fn one_of(&mut self, pool: &[&str]) -> String {
         self.rng.pick(pool).copied().unwrap_or_default().to_owned()
     }
+}
+
+fn pruned(arguments: Vec<Argument>, options: &[&str], are_choices: bool) -> Vec<Argument> {
+    let prune = |mut it: Argument| {
+        let is_choice = it.kind == ArgumentKind::OneOf;
+        it.arguments = pruned(it.arguments, options, is_choice);
+        let is_named = it.token.is_some_and(|token| options.contains(&token));
+        let is_option = are_choices || it.kind == ArgumentKind::PureToken;
+        let goes = (is_named && is_option) || (is_choice && it.arguments.is_empty());
+        (!goes).then_some(it)
+    };
+    arguments.into_iter().filter_map(prune).collect()
 }
 
 /// What makes the consumers that a call names, in its streams.

@@ -31,7 +31,6 @@ const OTHERWISE: &[(&str, &str, &str)] = &[
     ("brpoplpush", "flags", LATER),
     ("bzpopmax", "flags", LATER),
     ("bzpopmin", "flags", LATER),
-    ("blmpop", "keys", FOUND),
     ("cluster|getkeysinslot", "complexity", LATER),
     ("cluster|meet", "arguments", NAMES),
     ("cluster|replicas", "complexity", LATER),
@@ -50,28 +49,22 @@ const OTHERWISE: &[(&str, &str, &str)] = &[
         "arguments",
         "shown, so that its refusal is no riddle",
     ),
-    ("eval", "keys", FOUND),
-    ("eval_ro", "keys", FOUND),
-    ("evalsha", "keys", FOUND),
-    ("evalsha_ro", "keys", FOUND),
-    ("fcall", "keys", FOUND),
-    ("fcall_ro", "keys", FOUND),
+    ("eval", "keys", NOTES),
+    ("eval_ro", "keys", NOTES),
+    ("fcall", "keys", NOTES),
+    ("fcall_ro", "keys", NOTES),
     ("geohash", "arguments", LATER),
     ("geopos", "arguments", LATER),
     ("georadius", "arguments", FOUND),
-    ("georadius", "keys", FOUND),
     ("georadius_ro", "arguments", WORDS),
     ("georadiusbymember", "arguments", FOUND),
-    ("georadiusbymember", "keys", FOUND),
     ("georadiusbymember_ro", "arguments", WORDS),
     ("geosearch", "arguments", WORDS),
     ("geosearchstore", "arguments", WORDS),
     ("getex", "keys", NOTES),
     ("latency|reset", "tips", LATER),
     ("lcs", "arguments", NAMES),
-    ("lmpop", "keys", FOUND),
     ("migrate", "arguments", FOUND),
-    ("migrate", "keys", FOUND),
     ("module|loadex", "arguments", BLOCKS),
     ("msetnx", "tips", "7.2 has none"),
     ("pfcount", "keys", "nothing is written when it counts"),
@@ -96,17 +89,25 @@ const OTHERWISE: &[(&str, &str, &str)] = &[
     ("xgroup|setid", "arguments", NAMES),
     ("xinfo|consumers", "arguments", NAMES),
     ("xinfo|stream", "arguments", BLOCKS),
-    ("xread", "keys", FOUND),
-    ("xreadgroup", "keys", FOUND),
     ("xsetid", "arguments", NAMES),
     ("zrank", "arguments", LATER),
     ("zrank", "arity", LATER),
     ("zrevrank", "arguments", LATER),
     ("zrevrank", "arity", LATER),
     ("psubscribe", "arguments", BLOCKS),
+    ("hscan", "arguments", OPTIONS),
+    ("set", "arguments", OPTIONS),
+    ("xadd", "arguments", OPTIONS),
+    ("xtrim", "arguments", OPTIONS),
+    ("zinter", "arguments", OPTIONS),
+    ("zinterstore", "arguments", OPTIONS),
+    ("zscan", "arguments", OPTIONS),
+    ("zunion", "arguments", OPTIONS),
+    ("zunionstore", "arguments", OPTIONS),
 ];
 
 const LATER: &str = "7.2 says so";
+const OPTIONS: &str = "later versions have more options";
 const NAMES: &str = "another name for the same argument";
 const BLOCKS: &str = "a block of one argument is that argument";
 const WORDS: &str = "a word before a block is the block's, not that of its first argument";
@@ -123,9 +124,10 @@ const MISSING: [&str; 5] = [
 ];
 
 fn is_missing(spec: &Spec) -> bool {
-    spec.container == "DEBUG"
+    ["DEBUG", "SENTINEL"].contains(&spec.container)
+        || spec.name == "SENTINEL"
         || MISSING.contains(&&spec.full_name()[..])
-        || hash::LATER.iter().any(|later| later.name == spec.name)
+        || super::newer::is_newer(spec)
 }
 
 fn shared() -> impl Iterator<Item = &'static Spec> {

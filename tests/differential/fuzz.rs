@@ -33,6 +33,7 @@ type Call = Vec<Bytes>;
 struct Pair {
     redis: Connection,
     ours: Connection,
+    explains: Explains,
 }
 
 /// A call that was answered otherwise, and its replies.
@@ -54,7 +55,7 @@ impl Pair {
                 }
                 continue;
             }
-            if !differences::explains(&calls[..at], &calls[at], &redis, &ours) {
+            if !(self.explains)(&calls[..at], &calls[at], &redis, &ours) {
                 return Err(Failure { at, redis, ours });
             }
             // What follows would build on another state.
@@ -134,14 +135,23 @@ fn whatever_the_tables_allow_is_answered_as_redis_does() {
     let redis = Server::redis();
     let ours = Server::ours();
     let mut asked = redis.connect(Protocol::Resp2);
-    let mut caller = Caller::new(|name| {
+    let caller = Caller::new(|name| {
         let known = asked
             .call(&["COMMAND", "INFO", name].map(|word| Bytes::copy_from_slice(word.as_bytes())));
         !known.starts_with(b"*1\r\n*-1") && !known.starts_with(b"*1\r\n$-1")
     });
+    compare(&redis, &ours, caller, differences::explains);
+}
+
+/// Whether two replies to a call, after some earlier calls, differ on purpose.
+type Explains = fn(&[Call], &[Bytes], &[u8], &[u8]) -> bool;
+
+/// Sends a caller's sequences to both servers.
+pub fn compare(redis: &Server, ours: &Server, mut caller: Caller, explains: Explains) {
     let mut pairs = [Protocol::Resp2, Protocol::Resp3].map(|protocol| Pair {
         redis: redis.connect(protocol),
         ours: ours.connect(protocol),
+        explains,
     });
     let mut failures = BTreeMap::new();
     let mut compared = 0;

@@ -16,6 +16,7 @@ mod fuzz;
 #[path = "../../src/commands/harness.rs"]
 #[allow(dead_code)]
 mod harness;
+mod newer;
 #[path = "../common/ports.rs"]
 mod ports;
 #[path = "../common/program.rs"]

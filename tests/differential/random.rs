@@ -383,15 +383,11 @@ fn every_command_that_draws_on_rows_is_among_the_templates() {
     {
         let is_ours = spec.name.starts_with("DYNAMO");
         let twins = ["PSETEX", "PEXPIRE", "EXPIREAT"];
-        let is_ours = is_ours
-            || redynamo::commands::hash::LATER
-                .iter()
-                .any(|later| later.name == spec.name);
         let named = TEMPLATES
             .iter()
             .any(|template| template.split(' ').next() == Some(spec.name));
         assert!(
-            named || is_ours || twins.contains(&spec.name),
+            named || is_ours || super::newer::is_newer(spec) || twins.contains(&spec.name),
             "{}",
             spec.name
         );

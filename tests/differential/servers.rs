@@ -41,6 +41,13 @@ impl Server {
         Server::start(Command::new("redis-server").args(usual).args(words))
     }
 
+    /// The server whose program an environment variable names.
+    pub fn named_by(variable: &str) -> Server {
+        let program = std::env::var_os(variable)
+            .unwrap_or_else(|| panic!("{variable} must name a server's program"));
+        Server::start(Command::new(program).args(["--save", ""]))
+    }
+
     /// Two Redis servers.
     pub fn two_of_redis() -> [Server; 2] {
         [Server::redis(), Server::redis()]

@@ -10,6 +10,7 @@ use redynamo::commands::{
 };
 use redynamo::resp::{Protocol, Reply};
 
+use super::newer::is_newer;
 use super::servers::Server;
 use super::wire::{Connection, Frame};
 
@@ -46,7 +47,9 @@ fn shared() -> impl Iterator<Item = &'static Spec> {
         generic::TABLE,
     ];
     let tables = sets.into_iter().chain(others).flatten();
-    tables.flat_map(|spec| [spec].into_iter().chain(spec.children))
+    tables
+        .flat_map(|spec| [spec].into_iter().chain(spec.children))
+        .filter(|spec| !is_newer(spec))
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn without_logged_limit(mut command: Args) -> Args {
     while let Some(option) = command.get(at) {
         let next = command.get(at + 1).map(|word| &word[..]);
         match (&option.to_ascii_uppercase()[..], next) {
-            (b"NOMKSTREAM", _) => at += 1,
+            (b"NOMKSTREAM" | b"KEEPREF" | b"DELREF" | b"ACKED", _) => at += 1,
             (b"MAXLEN" | b"MINID", Some(b"=")) => at += 3,
             (b"LIMIT", Some(_)) => drop(command.drain(at..at + 2)),
             // The id, after which these words are fields, or a bound that Redis did not rewrite.

@@ -57,7 +57,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-3),
     write(
         "BITOP",
-        "<AND | OR | XOR | NOT> destkey key [key ...]",
+        "<AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key [key ...]",
         bitop,
     )
     .doc(
@@ -254,6 +254,14 @@ pub enum Operation {
     Xor,
     /// Bits that the one has not.
     Not,
+    /// Bits that only the first has.
+    Diff,
+    /// Bits that another has, and the first has not.
+    Diff1,
+    /// Bits that the first and another have.
+    AndOr,
+    /// Bits that exactly one has.
+    One,
 }
 
 impl Operation {
@@ -263,6 +271,10 @@ impl Operation {
             ("OR", Self::Or),
             ("XOR", Self::Xor),
             ("NOT", Self::Not),
+            ("DIFF", Self::Diff),
+            ("DIFF1", Self::Diff1),
+            ("ANDOR", Self::AndOr),
+            ("ONE", Self::One),
         ];
         all.into_iter()
             .find(|(word, _)| name.eq_ignore_ascii_case(word.as_bytes()))
@@ -272,24 +284,42 @@ impl Operation {
     /// Applies the operation to strings of any length. Shorter strings are padded with zeros.
     pub fn of(self, texts: &[Bytes]) -> Vec<u8> {
         let longest = texts.iter().map(Bytes::len).max().unwrap_or_default();
-        let mut out = texts.first().map(|text| text.to_vec()).unwrap_or_default();
+        let Some((first, others)) = texts.split_first() else {
+            return Vec::new();
+        };
+        let mut out = first.to_vec();
         out.resize(longest, 0);
-        if self == Self::Not {
-            out.iter_mut().for_each(|byte| *byte = !*byte);
-        }
-        for text in texts.iter().skip(1) {
-            let (shared, rest) = out.split_at_mut(text.len());
-            let pairs = shared.iter_mut().zip(text);
-            match self {
-                Self::And => {
-                    pairs.for_each(|(byte, other)| *byte &= other);
-                    rest.fill(0);
+        let union = || [Self::Or.of(others).into()];
+        match self {
+            Self::And => fold_into(&mut out, others, |a, b| a & b),
+            Self::Or => fold_into(&mut out, others, |a, b| a | b),
+            Self::Xor => fold_into(&mut out, others, |a, b| a ^ b),
+            Self::Not => out.iter_mut().for_each(|byte| *byte = !*byte),
+            Self::Diff => fold_into(&mut out, others, |a, b| a & !b),
+            Self::Diff1 => fold_into(&mut out, &union(), |a, b| !a & b),
+            Self::AndOr => fold_into(&mut out, &union(), |a, b| a & b),
+            Self::One => {
+                let mut seen = out.clone();
+                for text in others {
+                    for ((once, seen), byte) in out.iter_mut().zip(&mut seen).zip(text) {
+                        *once = (*once & !byte) | (!*seen & byte);
+                        *seen |= byte;
+                    }
                 }
-                Self::Or => pairs.for_each(|(byte, other)| *byte |= other),
-                Self::Xor | Self::Not => pairs.for_each(|(byte, other)| *byte ^= other),
             }
         }
         out
+    }
+}
+
+/// Combines `out` with each of some strings, none of which is longer.
+fn fold_into(out: &mut [u8], texts: &[Bytes], combine: impl Fn(u8, u8) -> u8) {
+    for text in texts {
+        let (shared, rest) = out.split_at_mut(text.len());
+        for (byte, other) in shared.iter_mut().zip(text) {
+            *byte = combine(*byte, *other);
+        }
+        rest.iter_mut().for_each(|byte| *byte = combine(*byte, 0));
     }
 }
 
@@ -299,10 +329,16 @@ impl Operation {
 /// None of this name, or one that takes another number of sources.
 pub fn operation(call: &Call) -> Result<Operation, CommandError> {
     let operation = Operation::named(call.arg(1)).ok_or(SYNTAX)?;
-    if operation == Operation::Not && call.cursor(3).rest().len() != 1 {
-        return Err("ERR BITOP NOT must be called with a single source key.".into());
+    match (operation, call.cursor(3).rest().len()) {
+        (Operation::Not, 2..) => {
+            Err("ERR BITOP NOT must be called with a single source key.".into())
+        }
+        (Operation::Diff | Operation::Diff1 | Operation::AndOr, 1) => {
+            let name = String::from_utf8_lossy(call.arg(1)).to_uppercase();
+            Err(format!("ERR BITOP {name} must be called with at least two source keys.").into())
+        }
+        _ => Ok(operation),
     }
-    Ok(operation)
 }
 
 fn bitop(call: &Call, draft: &mut Draft) -> Answer {

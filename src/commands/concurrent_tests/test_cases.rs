@@ -14,6 +14,34 @@ pub(super) const COUNTERS: &str = "HSET h a 1 b 2 c 3 d 4 e 5 g 6";
 
 pub(super) const CASES: &[Case] = &[
     (&[], "SADD s a", "SADD s a", "SMEMBERS s", "a"),
+    (
+        &["SET k a"],
+        "DELEX k IFEQ a",
+        "SET k b IFEQ a",
+        "GET k",
+        "b",
+    ),
+    (
+        &["SET k 9"],
+        "INCREX k UBOUND 10",
+        "INCREX k UBOUND 10",
+        "GET k",
+        "11",
+    ),
+    (
+        DELIVERED,
+        "XACKDEL s g IDS 1 1-0",
+        "XCLAIM s g d 0 1-0 JUSTID",
+        "XPENDING s g - + 9",
+        "1-0 d 0 1",
+    ),
+    (
+        DELIVERED,
+        "XACKDEL s g ACKED IDS 1 1-0",
+        "XGROUP CREATE s h 0",
+        "XRANGE s 1 1",
+        "",
+    ),
     (&[], "SADD s a", "SADD s b", "SCARD s", "2"),
     (&["SADD s a"], "SADD s a", "SREM s a", "SMEMBERS s", "a"),
     (&["SADD s a"], "SADD s a", "SPOP s", "SMEMBERS s", "a"),

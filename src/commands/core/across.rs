@@ -47,6 +47,8 @@ pub enum Steps {
     RenameIfAbsent,
     /// Checks that no key exists, then sets all.
     SetAllIfNone,
+    /// Checks the condition of `MSETEX`, then sets each key.
+    SetAllExpiring,
     /// Adds a member to one set, then removes it from the other.
     MoveMember,
     /// Combines sets, and stores the result.

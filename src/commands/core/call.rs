@@ -71,6 +71,11 @@ impl<'a> Cursor<'a> {
         Some(first)
     }
 
+    /// The next arguments, if there are so many.
+    pub fn next_args(&mut self, count: usize) -> Option<&'a [Bytes]> {
+        self.rest.split_off(..count)
+    }
+
     /// The next argument, or a syntax error.
     pub fn expect(&mut self) -> Result<&'a Bytes, CommandError> {
         self.next_arg().ok_or(SYNTAX.into())

@@ -12,7 +12,7 @@ pub enum Mark {
     /// It rewrites members that exist, so that a concurrent removal spares them. Clients see
     /// no change in that.
     MayAddNothing,
-    /// It writes only a stream's metadata and groups, which `WATCH` ignores.
+    /// Unless it removes entries, it writes only a stream's metadata and groups, which `WATCH` ignores.
     Bookkeeping,
     /// A context from the client says which versions it replaces.
     NamesContext,

@@ -8,6 +8,7 @@ pub mod errors;
 pub mod facts;
 pub mod handling;
 pub mod host;
+pub mod key_search;
 pub mod known_error;
 pub mod notify;
 pub mod operator;

@@ -19,6 +19,8 @@ pub enum Events {
     Writes(&'static str),
     /// Like `Writes`, in the class of lists whatever the command's family.
     WritesList(&'static str),
+    /// Like `Writes`, with a name that depends on the call. It keeps the expiry unless asked, so `persist` may follow.
+    Amends(fn(&Call) -> &'static str),
     /// It changes elements. If the key is gone afterwards, `del` follows this event.
     Edits(&'static str),
     /// Like `Edits`, with names that depend on the call, the change and the time.

@@ -8,6 +8,7 @@ use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::handling::{InMulti, InScript, Mark, Secrets};
 use super::host::Host;
+pub use super::key_search::KeySearch;
 use super::notify::Events;
 use super::requests::{AboutScripts, Listening, Migration, ScriptCall};
 use super::session::{Quorum, Session};
@@ -304,8 +305,8 @@ pub enum Keys {
         /// Whether the first argument is a key as well: where the answer goes.
         beside: bool,
     },
-    /// As the function finds them, for commands whose key positions depend on other arguments.
-    Found(fn(&[Bytes]) -> Vec<usize>),
+    /// As the function finds them, for commands whose key positions depend on other arguments; and as clients are told to.
+    Found(fn(&[Bytes]) -> Vec<usize>, &'static [KeySearch]),
 }
 
 impl Keys {
@@ -358,7 +359,7 @@ impl Keys {
                     .min(args.len());
                 beside.then_some(1).into_iter().chain(at + 1..end).collect()
             }
-            Keys::Found(find) => find(args),
+            Keys::Found(find, _) => find(args),
         }
     }
 

@@ -263,7 +263,7 @@ impl Builder<'_> {
             {
                 ArgumentKind::Key
             }
-            "longitude" | "latitude" | "radius" | "width" | "height" | "score" => {
+            "longitude" | "latitude" | "radius" | "width" | "height" | "score" | "float" => {
                 ArgumentKind::Double
             }
             "timeout" if matches!(self.spec.group, Group::List | Group::SortedSet) => {
@@ -280,7 +280,10 @@ impl Builder<'_> {
 }
 
 /// Names of values that are integers.
-const INTEGERS: [&str; 42] = [
+const INTEGERS: [&str; 45] = [
+    "integer",
+    "maxage",
+    "numids",
     "ttl",
     "frequency",
     "entries-added",

@@ -12,7 +12,7 @@ use super::core::call::Call;
 use super::core::errors::Answer;
 use super::core::handling::Secrets;
 use super::core::notify::Events;
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
 use crate::model::View;
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
@@ -77,7 +77,10 @@ pub(super) const MIGRATE: Spec = Spec::new(
 .doc("Moves or copies keys to another server.", "2.6.0", BY_SIZE)
 .arity(-6)
 .flags(Flags::WRITE.and(Flags::MOVABLEKEYS))
-.keys(Keys::Found(migrate::keys))
+.keys(Keys::Found(
+    migrate::keys,
+    &[KeySearch::At(3), KeySearch::AllAfter("KEYS", -2)],
+))
 .access(&[&["RW", "access", "delete"]])
 .tips(&["nondeterministic_output"])
 .categories(DANGEROUS)

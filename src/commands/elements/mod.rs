@@ -248,7 +248,14 @@ pub fn scan(
     let Some(held) = look.open(key, kind)? else {
         return Ok(page(0, Vec::new()));
     };
-    let options = ScanOptions::parse(call.cursor(3))?;
+    let options = ScanOptions::parse(call.cursor(3), kind)?;
+    let show = |element: &Element, now, is_compact| {
+        if options.only_names {
+            vec![Reply::Bulk(member_of(element))]
+        } else {
+            show(element, now, is_compact)
+        }
+    };
     if let (_, Some(elements)) = piece::encoding(look, key, held)? {
         let now = look.now();
         let fitting = elements
@@ -302,13 +309,15 @@ pub fn scan(
 struct ScanOptions<'a> {
     pattern: Option<&'a Bytes>,
     count: u64,
+    only_names: bool,
 }
 
 impl<'a> ScanOptions<'a> {
-    fn parse(mut rest: Cursor<'a>) -> Result<ScanOptions<'a>, CommandError> {
+    fn parse(mut rest: Cursor<'a>, kind: Kind) -> Result<ScanOptions<'a>, CommandError> {
         let mut options = ScanOptions {
             pattern: None,
             count: 10,
+            only_names: false,
         };
         while let Some(word) = rest.next_arg() {
             if word.eq_ignore_ascii_case(b"COUNT") {
@@ -318,8 +327,12 @@ impl<'a> ScanOptions<'a> {
                     .ok_or(SYNTAX)?;
             } else if word.eq_ignore_ascii_case(b"MATCH") {
                 options.pattern = Some(rest.expect()?);
+            } else if (kind == Kind::Hash && word.eq_ignore_ascii_case(b"NOVALUES"))
+                || (kind == Kind::Zset && word.eq_ignore_ascii_case(b"NOSCORES"))
+            {
+                options.only_names = true;
             } else {
-                return Err(SYNTAX.into());
+                return Err(unknown_scan_option(word));
             }
         }
         Ok(options)
@@ -328,6 +341,15 @@ impl<'a> ScanOptions<'a> {
     fn fits(&self, member: &[u8]) -> bool {
         self.pattern
             .is_none_or(|pattern| glob::is_everything(pattern) || glob::matches(pattern, member))
+    }
+}
+
+/// The error for a word that is no option of this scan.
+pub fn unknown_scan_option(word: &[u8]) -> CommandError {
+    if word.eq_ignore_ascii_case(b"NOVALUES") {
+        "ERR NOVALUES option can only be used in HSCAN".into()
+    } else {
+        SYNTAX.into()
     }
 }
 

@@ -7,6 +7,7 @@ use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{CommandError, SYNTAX};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
+use crate::commands::elements::unknown_scan_option;
 
 /// What such a command asks for.
 pub(super) type Asks = fn(&Call, &Session) -> Result<ClusterCall, CommandError>;
@@ -60,7 +61,7 @@ pub(super) fn scan(call: &Call, _: &Session) -> Asked {
         } else if word.eq_ignore_ascii_case(b"TYPE") {
             kind = Some(rest.expect()?.to_ascii_lowercase().into());
         } else {
-            return Err(SYNTAX.into());
+            return Err(unknown_scan_option(word));
         }
     }
     Ok(ClusterCall::Scan {

@@ -11,7 +11,7 @@ use super::core::call::Call;
 use super::core::errors::{Answer, NO_SUCH_KEY};
 use super::core::handling::InScript;
 use super::core::notify::Events;
-use super::core::spec::{Combine, Flags, Group, Handler, Keys, Reach, Spec};
+use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, Reach, Spec};
 use super::dump;
 use super::help::help;
 use crate::base::kind::Kind;
@@ -210,7 +210,7 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns the elements of a list, set or sorted set in order, or writes them to a list.", "1.0.0", SORTING)
         .arity(-2)
         .flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS))
-        .keys(Keys::Found(sort::keys))
+        .keys(Keys::Found(sort::keys, &[KeySearch::At(1), KeySearch::Unknown]))
         .access(&[&["RO", "access"], &["OW", "update"]])
         .categories(SORTED)
         .reads_undeclared_keys(sort::reads_undeclared_keys)

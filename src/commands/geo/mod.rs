@@ -11,7 +11,7 @@ use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
 use super::core::notify::Events;
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::zset::{Conditions, add, score};
 use crate::base::kind::Kind;
 use crate::base::num::{format_17_places, parse_f64};
@@ -66,7 +66,7 @@ pub const TABLE: &[Spec] = &[
     .doc("Returns the places within a circle, or writes them to a key.", "3.2.0", NEAR)
     .arity(-6)
     .flags(Flags::MOVABLEKEYS)
-    .keys(Keys::Found(search::keys_of_radius))
+    .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 6), KeySearch::After("STOREDIST", 6)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
     .events(Events::Writes("georadiusstore"))
@@ -80,7 +80,7 @@ pub const TABLE: &[Spec] = &[
     .doc("Returns the places within a circle around one, or writes them to a key.", "3.2.0", NEAR)
     .arity(-5)
     .flags(Flags::MOVABLEKEYS)
-    .keys(Keys::Found(search::keys_of_radius))
+    .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 5), KeySearch::After("STOREDIST", 5)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
     .events(Events::Writes("georadiusstore"))

@@ -145,14 +145,18 @@ pub const TABLE: &[Spec] = &[
         )
         .arity(-2)
         .tips(&["nondeterministic_output"]),
-    read("HSCAN", "key cursor [MATCH pattern] [COUNT count]", hscan)
-        .doc(
-            "Returns fields of a hash a part at a time.",
-            "2.8.0",
-            "O(N), N the number of fields returned",
-        )
-        .arity(-3)
-        .tips(&["nondeterministic_output"]),
+    read(
+        "HSCAN",
+        "key cursor [MATCH pattern] [COUNT count] [NOVALUES]",
+        hscan,
+    )
+    .doc(
+        "Returns fields of a hash a part at a time.",
+        "2.8.0",
+        "O(N), N the number of fields returned",
+    )
+    .arity(-3)
+    .tips(&["nondeterministic_output"]),
 ];
 
 pub use field_ttl::LATER;

@@ -11,7 +11,7 @@ use crate::commands::core::across::Steps;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::notify::Events;
-use crate::commands::core::spec::{Flags, Keys, Spec};
+use crate::commands::core::spec::{Flags, KeySearch, Keys, Spec};
 use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
@@ -58,7 +58,10 @@ pub(super) const BLMPOP: Spec = write(
 )
 .arity(-5)
 .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
-.keys(Keys::Found(counted_keys_after_timeout))
+.keys(Keys::Found(
+    counted_keys_after_timeout,
+    &[KeySearch::Counted(2, 1)],
+))
 .access(TAKES)
 .waits(&Waits {
     timeout: |call| {

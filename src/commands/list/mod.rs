@@ -20,7 +20,7 @@ use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
 use crate::base::kind::Kind;
 use crate::model::{Became, Draft, View};
 
@@ -103,7 +103,10 @@ pub const TABLE: &[Spec] = &[
     )
     .arity(-4)
     .flags(Flags::MOVABLEKEYS)
-    .keys(Keys::Found(push_pop::counted_keys))
+    .keys(Keys::Found(
+        push_pop::counted_keys,
+        &[KeySearch::Counted(1, 1)],
+    ))
     .access(TAKES)
     .waits(blocking::NEVER)
     .events(Events::Computed(mpop_events))

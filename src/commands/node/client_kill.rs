@@ -13,7 +13,7 @@ use crate::resp::Reply;
 
 /// In the notation of Redis' documentation.
 pub(super) const SYNTAX_TEXT: &str = "<ip:port | <[ID client-id] | [TYPE <NORMAL | MASTER | SLAVE | REPLICA | PUBSUB>] | \
-     [USER username] | [ADDR ip:port] | [LADDR ip:port] | [SKIPME <YES | NO>] ...>>";
+     [USER username] | [ADDR ip:port] | [LADDR ip:port] | [SKIPME <YES | NO>] | [MAXAGE maxage] ...>>";
 
 pub(super) fn kill(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     let old_form = call.args.len() == 3;
@@ -48,6 +48,7 @@ struct Filter<'a> {
     addr: Option<&'a [u8]>,
     laddr: Option<&'a [u8]>,
     user: Option<&'a [u8]>,
+    least_age_s: u64,
     skip_me: bool,
 }
 
@@ -74,6 +75,7 @@ impl<'a> Filter<'a> {
                 b"addr" => filter.addr = Some(value),
                 b"laddr" => filter.laddr = Some(value),
                 b"user" => filter.user = Some(user(value, host)?),
+                b"maxage" => filter.least_age_s = age(value)?,
                 b"skipme" => filter.skip_me = yes_or_no(value)?,
                 _ => return Err(SYNTAX.into()),
             }
@@ -84,6 +86,7 @@ impl<'a> Filter<'a> {
     fn fits(&self, facts: &ClientFacts) -> bool {
         let session = &facts.session;
         self.id.is_none_or(|id| id == session.id)
+            && facts.age_s >= self.least_age_s
             && self.kind.is_none_or(|kind| kind == Kind::of(facts))
             && self.addr.is_none_or(|addr| addr == session.addr.as_bytes())
             && self
@@ -98,6 +101,14 @@ fn id(value: &[u8]) -> Result<u64, CommandError> {
         .and_then(|id| u64::try_from(id).ok())
         .filter(|&id| id > 0);
     id.ok_or("ERR client-id should be greater than 0".into())
+}
+
+fn age(value: &[u8]) -> Result<u64, CommandError> {
+    match parse_i64(value) {
+        None => Err("ERR maxage is not an integer or out of range".into()),
+        Some(..=0) => Err("ERR maxage should be greater than 0".into()),
+        Some(age) => Ok(age.unsigned_abs()),
+    }
 }
 
 fn user<'a>(name: &'a [u8], host: &dyn Host) -> Result<&'a [u8], CommandError> {
@@ -126,6 +137,7 @@ mod tests {
             let session = Session::new(id, addr.into(), "127.0.0.1:6379".into(), true);
             bench.host.others.push(ClientFacts {
                 session,
+                age_s: id * 10,
                 ..ClientFacts::default()
             });
         }
@@ -159,6 +171,8 @@ mod tests {
         bench.check("CLIENT KILL ID 9 ADDR 10.0.0.1:1", ":0\r\n");
         bench.check("CLIENT KILL TYPE pubsub LADDR 127.0.0.1:6379", ":0\r\n");
         assert_eq!(killed(&bench), [9]);
+        bench.check("CLIENT KILL MAXAGE 80", ":2\r\n");
+        assert_eq!(killed(&bench), [8, 9]);
         bench.check("CLIENT KILL USER default SKIPME no", ":4\r\n");
         assert!(bench.session.closing);
     }

@@ -6,7 +6,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{CommandError, misused};
 pub use crate::commands::core::requests::{AboutFunctions, Policy};
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
 use crate::commands::help;
 
 /// `FCALL` and its kin.
@@ -23,9 +23,10 @@ pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
         "Depends on the function that is executed.",
     )
     .arity(-3)
-    .keys(Keys::Found(|args| {
-        super::keys_of(args).unwrap_or_default().collect()
-    }))
+    .keys(Keys::Found(
+        |args| super::keys_of(args).unwrap_or_default().collect(),
+        &[KeySearch::Counted(2, 1)],
+    ))
     .flags(RUNS)
 }
 

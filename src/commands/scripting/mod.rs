@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::core::call::Call;
 use super::core::errors::CommandError;
 use super::core::session::Session;
-use super::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::help;
 use crate::base::num::parse_i64;
 pub use crate::commands::core::requests::{AboutScripts, Script, ScriptCall};
@@ -78,9 +78,10 @@ const fn eval(
     Spec::new(name, syntax, Group::Scripting, Handler::Script(called))
         .doc(summary, since, "Depends on the script that is executed.")
         .arity(-3)
-        .keys(Keys::Found(|args| {
-            keys_of(args).unwrap_or_default().collect()
-        }))
+        .keys(Keys::Found(
+            |args| keys_of(args).unwrap_or_default().collect(),
+            &[KeySearch::Counted(2, 1)],
+        ))
         .flags(RUNS)
 }
 

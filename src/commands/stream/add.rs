@@ -5,10 +5,12 @@
 
 use std::ops::ControlFlow;
 
+use super::delete::{ReferencePolicy, References};
 use super::id::Id;
 use super::opened::{Opened, Way};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::model::look::PAGE;
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 
@@ -40,6 +42,7 @@ struct Trim {
     limit: u64,
     /// Some may stay that need not.
     about: bool,
+    policy: ReferencePolicy,
 }
 
 /// The id that an entry is to have.
@@ -59,6 +62,7 @@ struct Options {
     stay: Option<Stay>,
     about: bool,
     limit: Option<u64>,
+    policy: Option<ReferencePolicy>,
     no_stream: bool,
     /// Of an XADD: the id, and where its fields begin.
     id: Option<(Wanted, usize)>,
@@ -77,6 +81,8 @@ impl Options {
                 options.limit =
                     Some(u64::try_from(limit).map_err(|_| "ERR The LIMIT argument must be >= 0.")?);
                 at += 1;
+            } else if let (None, Some(policy)) = (options.policy, ReferencePolicy::named(word)) {
+                options.policy = Some(policy);
             } else if adds && is("NOMKSTREAM") {
                 options.no_stream = true;
             } else if adds {
@@ -141,6 +147,7 @@ impl Options {
             stay,
             limit,
             about: self.about,
+            policy: self.policy.unwrap_or_default(),
         }))
     }
 }
@@ -242,6 +249,9 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
             most
         }
     };
+    if trim.policy != ReferencePolicy::KeepRef {
+        return trim_singly(draft, stream, trim, surplus.min(allowed(trim.limit)));
+    }
     let most = surplus.min(trim.limit);
     let most = if matches!(trim.stay, Stay::Last(_)) {
         allowed(most)
@@ -277,6 +287,46 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     going.iter().try_for_each(|id| stream.remove(draft, *id))?;
     stream.log.first = first;
     Ok(going.len() as i64)
+}
+
+/// Removes up to `most` entries as the policy allows. Each is looked at anyway, so `~` leaves none over, as in Redis.
+fn trim_singly(
+    draft: &mut Draft,
+    stream: &mut Opened,
+    trim: Trim,
+    most: u64,
+) -> Result<i64, Fault> {
+    if most == 0 {
+        return Ok(0);
+    }
+    let references = References::of(draft, stream, trim.policy)?;
+    let until = match trim.stay {
+        Stay::From(first) => references
+            .horizon()
+            .min(first.previous().unwrap_or(Id::MIN)),
+        Stay::Last(_) => references.horizon(),
+    };
+    let (mut removed, mut next) = (0, Some(Id::MIN));
+    while let Some(from) = next.filter(|_| removed < most) {
+        let (mut page, wanted) = (Vec::new(), (most - removed).min(PAGE as u64));
+        stream.walk(draft, (from, until), Way::Up, wanted, |id, _| {
+            page.push(id);
+            if page.len() as u64 == wanted {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
+        })?;
+        next = page.last().and_then(|id| id.next());
+        for id in page {
+            if references.release(draft, stream, id)? {
+                stream.remove(draft, id)?;
+                removed += 1;
+            }
+        }
+    }
+    stream.find_first(draft, stream.log.first)?;
+    Ok(super::signed(removed))
 }
 
 /// How many of `most` entries fill blocks to their end; `before` were added before the first that is there.

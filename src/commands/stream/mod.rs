@@ -5,6 +5,7 @@
 
 mod add;
 mod changes;
+mod delete;
 mod dump;
 mod group;
 mod groups;
@@ -26,7 +27,7 @@ use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::core::handling::{InScript, Mark};
 use super::core::notify::{EventNames, Events};
 use super::core::outcome::Obstacle;
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::core::syntax::ArgumentKind;
 use super::elements::READ_AT_ONCE;
 use super::help::spec as help;
@@ -45,7 +46,8 @@ pub use read::Reading;
 pub const TABLE: &[Spec] = &[
     write(
         "XADD",
-        "key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
+        "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] \
+         <* | id> field value [field value ...]",
         add::xadd,
     )
     .doc("Adds an entry to a stream; creates the key if need be.", "5.0.0", "O(1), and O(N) to trim N entries")
@@ -54,18 +56,32 @@ pub const TABLE: &[Spec] = &[
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
     .events(Events::Computed(add_events)),
-    write("XTRIM", "key <<MAXLEN | MINID> [= | ~] threshold [LIMIT count]>", add::xtrim)
+    write("XTRIM", "key <<MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]>", add::xtrim)
         .doc("Removes entries from the front of a stream.", "5.0.0", "O(N), N the number of entries removed")
         .arity(-4)
         .access(&[&["RW", "delete"]])
         .tips(&["nondeterministic_output"])
         .events(Events::Edits("xtrim")),
-    write("XDEL", "key id [id ...]", xdel)
+    write("XDEL", "key id [id ...]", delete::xdel)
         .doc("Removes entries from a stream.", "5.0.0", "O(N), N the number of entries")
         .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xdel")),
+    write("XDELEX", "key [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xdelex)
+        .doc("Removes entries, with regard to consumer groups.", "8.2.0", "O(N*M), for N ids and M groups")
+        .arity(-5)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "delete"]])
+        .events(Events::Computed(delete_events))
+        .mark(Mark::Bookkeeping),
+    write("XACKDEL", "key group [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xackdel)
+        .doc("Acknowledges entries and removes them.", "8.2.0", "O(N*M), for N ids and M groups")
+        .arity(-6)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "update", "delete"]])
+        .events(Events::Computed(delete_events))
+        .mark(Mark::Bookkeeping),
     write("XSETID", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", xsetid)
         .doc("Sets the last id of a stream.", "5.0.0", "O(1)")
         .arity(-3)
@@ -88,7 +104,7 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns entries of streams behind given ids.", "5.0.0", "O(N), N the number of entries returned")
         .arity(-4)
         .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
-        .keys(Keys::Found(read::keys))
+        .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 1)]))
         .waits(read::FOR_ENTRIES)
         .steps(Steps::ReadStreams)
         .in_script(InScript::RefusesBlock),
@@ -104,7 +120,7 @@ pub const TABLE: &[Spec] = &[
     )
     .arity(-7)
     .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
-    .keys(Keys::Found(read::keys))
+    .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 4)]))
     .access(&[&["RO", "access"]])
     .waits(&read::FOR_ANYTHING)
     .events(Events::Computed(consumer_events))
@@ -279,9 +295,17 @@ const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
         .categories(&[])
 }
 
+/// Whether a change has removed entries.
+pub(super) fn has_lost_entries(became: &Became, now: u64) -> bool {
+    became.count(now, false, |tag, _| tag == Kind::Stream.tag()) > 0
+}
+
+fn delete_events(_: &Call, became: &Became, now: u64) -> EventNames {
+    EventNames::from_elem("xdel", has_lost_entries(became, now).into())
+}
+
 fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
-    let trimmed = became.count(now, false, |tag, _| tag == Kind::Stream.tag());
-    if trimmed > 0 {
+    if has_lost_entries(became, now) {
         smallvec!["xadd", "xtrim"]
     } else {
         smallvec!["xadd"]
@@ -326,26 +350,6 @@ fn xlen(call: &Call, view: &mut View) -> Answer {
     Ok(Reply::Int(
         Opened::read(view, call.arg(1))?.map_or(0, |stream| signed(stream.len)),
     ))
-}
-
-fn xdel(call: &Call, draft: &mut Draft) -> Answer {
-    // A stream's kind is checked before the ids are read.
-    let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
-        return Ok(Reply::Int(0));
-    };
-    let (before, first) = (stream.len, stream.log.first);
-    for id in ids(call.args.get(2..).unwrap_or_default())? {
-        if stream.entry(draft, id)?.is_some() {
-            stream.remove(draft, id)?;
-            stream.log.deleted = id.max(stream.log.deleted);
-        }
-    }
-    let removed = before - stream.len;
-    if removed > 0 {
-        stream.find_first(draft, first)?;
-        stream.put_log(draft)?;
-    }
-    Ok(Reply::Int(signed(removed)))
 }
 
 fn xsetid(call: &Call, draft: &mut Draft) -> Answer {

@@ -3,7 +3,9 @@
 //! Numbers: `INCR` and kin add to a counter, whose concurrent increments all count; `INCRBYFLOAT` writes its result as a
 //! value, so that concurrent ones become siblings, because sums of floats depend on their order.
 
+mod compare;
 mod edit;
+mod increx;
 mod lcs;
 mod set;
 
@@ -11,11 +13,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+pub use self::set::SetAll;
 use super::core::across::Steps;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::notify::Events;
-use super::core::spec::{Combine, Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, Spec};
 use super::core::syntax::ArgumentKind;
 use crate::base::num::add_decimal;
 use crate::causality::Text;
@@ -30,8 +33,8 @@ pub const TABLE: &[Spec] = &[
     read("GET", "key", get).doc("Returns the string at a key.", "1.0.0", "O(1)").arity(2).flags(Flags::FAST),
     write(
         "SET",
-        "key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
-         PXAT unix-time-milliseconds | KEEPTTL]",
+        "key value [NX | XX | IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest] [GET] \
+         [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]",
         set::set,
     )
     .doc("Writes a string in place of whatever the key held; creates the key if need be.", "1.0.0", "O(1)")
@@ -101,6 +104,37 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["OW", "insert"]])
         .events(Events::Writes("set"))
         .steps(Steps::SetAllIfNone),
+    write(
+        "MSETEX",
+        "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
+         PXAT unix-time-milliseconds | KEEPTTL]",
+        set::msetex,
+    )
+    .doc("Writes strings to several keys, with one expiry.", "8.4.0", "O(N), N the number of keys")
+    .arity(-4)
+    .flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS))
+    .keys(Keys::Found(set::keys_of_msetex, &[KeySearch::Counted(1, 2)]))
+    .access(&[&["OW", "update"]])
+    .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+    .events(Events::Writes("set"))
+    .steps(Steps::SetAllExpiring),
+    write("DELEX", "key [IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest]", compare::delex)
+        .doc("Deletes a key, if its string or digest compares as asked.", "8.4.0", "O(N), N the length compared")
+        .arity(-2)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "delete", "variable_flags"]])
+        .events(Events::Writes("del"))
+        .access_of_call(compare::access_of_delex),
+    write("DELIFEQ", "key value", compare::delifeq)
+        .doc("Deletes a key that holds this string, as in Valkey.", "9.0.0", "O(N), N the length compared")
+        .arity(3)
+        .flags(Flags::FAST)
+        .access(&[&["RM", "delete"]])
+        .events(Events::Writes("del")),
+    read("DIGEST", "key", compare::digest)
+        .doc("Returns the XXH3 hash of a string.", "8.4.0", "O(N), N the length")
+        .arity(2)
+        .flags(Flags::FAST),
     write("APPEND", "key value", edit::append)
         .doc("Adds to the end of a string; creates the key if need be.", "2.0.0", "O(N), N the new length")
         .arity(3)
@@ -153,6 +187,16 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrbyfloat"))
         .argument_kinds(&[("increment", ArgumentKind::Double)]),
+    write(
+        "INCREX",
+        "key [BYFLOAT float | BYINT integer] [SATURATE] [LBOUND lowerbound] [UBOUND upperbound] \
+         [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]",
+        increx::increx,
+    )
+    .doc("Adds to a number within bounds, and sets its expiry.", "8.8.0", "O(1)")
+    .arity(-2)
+    .flags(Flags::DENYOOM.and(Flags::FAST))
+    .events(Events::Amends(increx::event)),
     read("LCS", "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", lcs::lcs)
         .doc(
             "Finds the longest common subsequence of two strings.",
@@ -270,8 +314,10 @@ fn incrbyfloat(call: &Call, draft: &mut Draft) -> Answer {
 
 fn access_of_set(args: &[Bytes]) -> &'static [&'static str] {
     let mut options = args.iter().skip(3);
-    if options.any(|arg| arg.eq_ignore_ascii_case(b"get")) {
+    if options.clone().any(|arg| arg.eq_ignore_ascii_case(b"get")) {
         &["RW", "access", "update"]
+    } else if options.any(|arg| compare::Comparison::named(arg).is_some()) {
+        &["RW", "update"]
     } else {
         &["OW", "update"]
     }

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
+use super::compare::Comparison;
 use super::kept;
+use crate::base::num::parse_i64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
@@ -12,15 +14,23 @@ use crate::resp::Reply;
 
 pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
     let (key, value) = (call.arg(1), call.arg(2));
+    // Most calls have no options, and need not pay for them.
+    if call.args.len() == 3 {
+        draft.set(key, kept(value), Ttl::Set(Deadline::Never))?;
+        return Ok(Reply::ok());
+    }
     let options = SetOptions::parse(call.cursor(3))?;
-    let deadline = options.end.deadline(call, draft)?;
+    let deadline = options.end.deadline(call, draft.now())?;
     // What was there is looked at only by those who ask.
     let old = if options.get { draft.text(key)? } else { None };
     let there =
         old.is_some() || (!options.get && options.condition.is_some() && draft.exists(key)?);
-    let allowed = options
+    let mut allowed = options
         .condition
         .is_none_or(|condition| (condition == Condition::Present) == there);
+    if allowed && let Some((comparison, operand)) = options.comparison {
+        allowed = comparison.holds(draft, key, operand)?;
+    }
     if allowed {
         match options.end {
             End::Keep => draft.set(key, kept(value), Ttl::Keep)?,
@@ -32,6 +42,69 @@ pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
         (false, true) => Reply::ok(),
         (false, false) => Reply::Nil,
     })
+}
+
+/// The arguments of `MSETEX`.
+pub struct SetAll<'a> {
+    /// Keys with their values.
+    pub pairs: &'a [[Bytes; 2]],
+    /// Whether all keys must exist, or none.
+    pub must_exist: Option<bool>,
+    /// The expiry of all keys.
+    pub ttl: Ttl,
+}
+
+impl<'a> SetAll<'a> {
+    /// Reads a call that is made at `now`.
+    pub fn parse(call: &Call<'a>, now: u64) -> Result<SetAll<'a>, CommandError> {
+        let words = pair_words(call.arg(1)).ok_or("ERR invalid numkeys value")?;
+        let mut rest = call.cursor(2);
+        let pairs = rest
+            .next_args(words)
+            .ok_or("ERR wrong number of key-value pairs")?;
+        let options = SetOptions::parse(rest)?;
+        if options.get || options.comparison.is_some() {
+            return Err(SYNTAX.into());
+        }
+        Ok(SetAll {
+            pairs: pairs.as_chunks().0,
+            must_exist: options.condition.map(|it| it == Condition::Present),
+            ttl: match options.end {
+                End::Keep => Ttl::Keep,
+                end => Ttl::Set(end.deadline(call, now)?.into()),
+            },
+        })
+    }
+}
+
+/// How many arguments so many pairs are.
+fn pair_words(numkeys: &[u8]) -> Option<usize> {
+    let count = parse_i64(numkeys).filter(|count| (1..=i32::MAX.into()).contains(count))?;
+    usize::try_from(count * 2).ok()
+}
+
+pub(super) fn keys_of_msetex(args: &[Bytes]) -> Vec<usize> {
+    let words = args.get(1).and_then(|numkeys| pair_words(numkeys));
+    let words = words.filter(|words| *words < args.len()).unwrap_or(0);
+    (2..2 + words).step_by(2).collect()
+}
+
+pub(super) fn msetex(call: &Call, draft: &mut Draft) -> Answer {
+    let asked = SetAll::parse(call, draft.now())?;
+    if let Some(must_exist) = asked.must_exist {
+        for [key, _] in asked.pairs {
+            if draft.exists(key)? != must_exist {
+                return Ok(Reply::Int(0));
+            }
+        }
+    }
+    for [key, value] in asked.pairs {
+        match asked.ttl {
+            Ttl::Set(deadline) => set_until(draft, key, value, deadline.ms())?,
+            Ttl::Keep => draft.set(key, kept(value), Ttl::Keep)?,
+        }
+    }
+    Ok(Reply::Int(1))
 }
 
 pub(super) fn setnx(call: &Call, draft: &mut Draft) -> Answer {
@@ -75,7 +148,7 @@ pub(super) fn getex(call: &Call, draft: &mut Draft) -> Answer {
     let Some(text) = draft.text(key)? else {
         return Ok(Reply::Nil);
     };
-    match (&end, end.deadline(call, draft)?) {
+    match (&end, end.deadline(call, draft.now())?) {
         (_, Some(deadline)) => expire_at(draft, key, deadline)?,
         (End::Persist, None) if draft.deadline(key)? != Some(Deadline::Never) => {
             draft.expire(key, Deadline::Never)?;
@@ -100,7 +173,7 @@ fn set_until(
 }
 
 /// Ends a key at `deadline`, at once if that has passed.
-fn expire_at(draft: &mut Draft, key: &[u8], deadline: u64) -> Result<(), Fault> {
+pub(super) fn expire_at(draft: &mut Draft, key: &[u8], deadline: u64) -> Result<(), Fault> {
     if deadline <= draft.now() {
         draft.remove(key)
     } else {
@@ -119,9 +192,10 @@ enum Condition {
 }
 
 /// What becomes of a key's time to live.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End<'a> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum End<'a> {
     /// Nothing was said of it.
+    #[default]
     Unsaid,
     /// `KEEPTTL`
     Keep,
@@ -145,7 +219,7 @@ impl<'a> End<'a> {
         Ok(end)
     }
 
-    fn at(word: &[u8], rest: &mut Cursor<'a>) -> Result<End<'a>, CommandError> {
+    pub(super) fn at(word: &[u8], rest: &mut Cursor<'a>) -> Result<End<'a>, CommandError> {
         Ok(End::At(When::option(word).ok_or(SYNTAX)?, rest.expect()?))
     }
 
@@ -158,9 +232,9 @@ impl<'a> End<'a> {
         }
     }
 
-    fn deadline(&self, call: &Call, draft: &Draft) -> Result<Option<u64>, CommandError> {
+    pub(super) fn deadline(&self, call: &Call, now: u64) -> Result<Option<u64>, CommandError> {
         match self {
-            End::At(when, number) => when.deadline(number, draft.now(), call.spec).map(Some),
+            End::At(when, number) => when.deadline(number, now, call.spec).map(Some),
             _ => Ok(None),
         }
     }
@@ -168,6 +242,7 @@ impl<'a> End<'a> {
 
 struct SetOptions<'a> {
     condition: Option<Condition>,
+    comparison: Option<(Comparison, &'a Bytes)>,
     get: bool,
     end: End<'a>,
 }
@@ -176,6 +251,7 @@ impl<'a> SetOptions<'a> {
     fn parse(mut rest: Cursor<'a>) -> Result<SetOptions<'a>, CommandError> {
         let mut options = SetOptions {
             condition: None,
+            comparison: None,
             get: false,
             end: End::Unsaid,
         };
@@ -186,6 +262,12 @@ impl<'a> SetOptions<'a> {
                 options.require(Condition::Present)?;
             } else if word.eq_ignore_ascii_case(b"GET") {
                 options.get = true;
+            } else if let Some(comparison) = Comparison::named(word) {
+                // Redis refuses NX and XX before a comparison, and applies them after one.
+                let former = options.comparison.replace((comparison, rest.expect()?));
+                if options.condition.is_some() || former.is_some_and(|it| it.0 != comparison) {
+                    return Err(SYNTAX.into());
+                }
             } else {
                 let end = if word.eq_ignore_ascii_case(b"KEEPTTL") {
                     End::Keep

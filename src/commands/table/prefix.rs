@@ -7,7 +7,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::CommandError;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Handler, Keys, PrefixOptions, Spec};
+use crate::commands::core::spec::{Flags, Handler, KeySearch, Keys, PrefixOptions, Spec};
 use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
 
 pub(super) const WITH: Spec = sub(
@@ -22,7 +22,7 @@ pub(super) const WITH: Spec = sub(
 )
 .arity(-3)
 .flags(Flags::MOVABLEKEYS)
-.keys(Keys::Found(keys_of_inner));
+.keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]));
 pub(super) const TRACE: Spec = sub(
     "TRACE",
     "[R replicas] [W replicas] [ZONES zones] [STRICT] command [arg ...]",
@@ -35,7 +35,7 @@ pub(super) const TRACE: Spec = sub(
 )
 .arity(-3)
 .flags(Flags::MOVABLEKEYS)
-.keys(Keys::Found(keys_of_inner))
+.keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]))
 .mark(Mark::Traces);
 
 /// A call with a prefix, taken apart.

@@ -21,12 +21,14 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// A sum in which every score is 1.
+    Count,
 }
 
 impl Aggregate {
     fn of(self, score: f64, more: f64) -> f64 {
         match self {
-            Aggregate::Sum => add(score, more),
+            Aggregate::Sum | Aggregate::Count => add(score, more),
             // As Redis compares: what is no number is neither less nor more.
             Aggregate::Min => {
                 if more < score {
@@ -51,6 +53,7 @@ struct Input<'a> {
     key: &'a Bytes,
     held: Option<HeldKind>,
     weight: f64,
+    ignores_scores: bool,
 }
 
 impl Input<'_> {
@@ -60,7 +63,11 @@ impl Input<'_> {
 
     fn score_of(&self, element: &Element, now: u64) -> f64 {
         let is_set = self.held.is_some_and(|held| held.kind == Kind::Set);
-        if is_set { 1.0 } else { score_of(element, now) }
+        if is_set || self.ignores_scores {
+            1.0
+        } else {
+            score_of(element, now)
+        }
     }
 
     /// A member's score with the weight, if it is there.
@@ -129,6 +136,7 @@ impl<'a> Asked<'a> {
                 key,
                 held: open(look, key)?,
                 weight: 1.0,
+                ignores_scores: false,
             });
         }
         let mut asked = Asked {
@@ -155,6 +163,9 @@ impl<'a> Asked<'a> {
             } else {
                 return Err(SYNTAX.into());
             }
+        }
+        for input in &mut asked.inputs {
+            input.ignores_scores = asked.aggregate == Aggregate::Count;
         }
         Ok(asked)
     }
@@ -277,6 +288,8 @@ fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
         Ok(Aggregate::Min)
     } else if rest.take("MAX") {
         Ok(Aggregate::Max)
+    } else if rest.take("COUNT") {
+        Ok(Aggregate::Count)
     } else {
         Err(SYNTAX.into())
     }

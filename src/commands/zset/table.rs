@@ -142,13 +142,13 @@ pub const TABLE: &[Spec] = &[
         .doc("Returns members of a sorted set at random.", "6.2.0", "O(N), N the number of members returned")
         .arity(-2)
         .tips(&["nondeterministic_output"]),
-    read("ZSCAN", "key cursor [MATCH pattern] [COUNT count]", zscan)
+    read("ZSCAN", "key cursor [MATCH pattern] [COUNT count] [NOSCORES]", zscan)
         .doc("Returns members and scores a part at a time.", "2.8.0", "O(N), N the number of members returned")
         .arity(-3)
         .tips(&["nondeterministic_output"]),
     read(
         "ZUNION",
-        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
         algebra::zunion,
     )
     .doc("Returns the members that any of several sorted sets has.", "6.2.0", ALL)
@@ -157,7 +157,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::COUNTED),
     read(
         "ZINTER",
-        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
+        "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]",
         algebra::zinter,
     )
     .doc("Returns the members that all of several sorted sets have.", "6.2.0", SMALLEST)
@@ -177,14 +177,14 @@ pub const TABLE: &[Spec] = &[
         .steps(Steps::CountCommon(Kind::Zset)),
     store(
         "ZUNIONSTORE",
-        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Writes the members that any of several sorted sets has to a key.", "2.0.0", ALL)
     .events(Events::Writes("zunionstore"))
     .steps(Steps::StoreSorted),
     store(
         "ZINTERSTORE",
-        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
+        "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Writes the members that all of several sorted sets have to a key.", "2.0.0", SMALLEST)
     .events(Events::Writes("zinterstore"))

@@ -7,6 +7,7 @@
 
 mod anew;
 mod intersection;
+mod set_all;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,6 +53,7 @@ impl Coordinator {
             Steps::Rename => self.rename(&task, false).await,
             Steps::RenameIfAbsent => self.rename(&task, true).await,
             Steps::SetAllIfNone => self.set_all_if_none(&task).await,
+            Steps::SetAllExpiring => self.set_all_expiring(&task).await,
             Steps::MoveMember => self.move_member(&task).await,
             Steps::StoreSet(operation) => self.store_combined(&task, operation).await,
             Steps::CountCommon(kind) => self.count_common(&task, kind).await,
@@ -141,27 +143,6 @@ impl Coordinator {
             Ok(put)
         };
         moved.await.unwrap_or_else(|failed| failed)
-    }
-
-    /// MSETNX: looks at all keys first, then sets them. Exact only within one slot.
-    async fn set_all_if_none(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        for key in self.keys_of(task) {
-            if self.read_image(task, task.db, key).await?.is_some() {
-                return Ok(Reply::Int(0).into());
-            }
-        }
-        let set = known("MSET")?;
-        let done = self
-            .run_boxed(Task {
-                spec: set,
-                ..task.clone()
-            })
-            .await;
-        Ok(if done.reply.is_error() {
-            done
-        } else {
-            Finished::done(Reply::Int(1), done.wrote)
-        })
     }
 
     /// `SMOVE`: adds to the target, then removes from the source. Not atomic.

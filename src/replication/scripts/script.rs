@@ -27,7 +27,7 @@ use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Spec};
+use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
 use crate::commands::node::pubsub::News;
 use crate::commands::script_host::single_partition::{self, Around, What};
 use crate::commands::script_host::verify::Caller;
@@ -51,7 +51,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
 )
 .arity(-7)
 .events(Events::Step)
-.keys(Keys::Found(keys))];
+.keys(Keys::Found(keys, &[KeySearch::Unknown]))];
 
 /// Whether a command is a script.
 pub(in crate::replication) fn is(spec: &Spec) -> bool {

@@ -28,7 +28,7 @@ use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Group, Handler, Keys, Spec};
+use crate::commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
 use crate::model::look::kind_of_head;
@@ -46,7 +46,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 2] = [
     )
     .arity(-2)
     .events(Events::Step)
-    .keys(Keys::Found(keys)),
+    .keys(Keys::Found(keys, &[KeySearch::Unknown])),
     Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
         .arity(2)
         .keys(Keys::FIRST),

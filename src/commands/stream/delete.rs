@@ -1,0 +1,180 @@
+//! XDEL, XDELEX and XACKDEL, and what a deletion does about the consumer groups that still refer to an entry.
+
+use bytes::Bytes;
+
+use super::group::ConsumerGroup;
+use super::id::Id;
+use super::opened::Opened;
+use super::{ids, signed};
+use crate::base::num::parse_i64;
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::model::{Draft, Fault};
+use crate::resp::Reply;
+
+/// The replies for one id.
+const NOT_FOUND: Reply = Reply::Int(-1);
+const DELETED: Reply = Reply::Int(1);
+const STILL_REFERENCED: Reply = Reply::Int(2);
+
+/// What to do about groups that have not acknowledged an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum ReferencePolicy {
+    /// The entry goes, and its id stays pending.
+    #[default]
+    KeepRef,
+    /// The entry goes, and is no longer pending.
+    DelRef,
+    /// The entry stays.
+    Acked,
+}
+
+impl ReferencePolicy {
+    pub(super) fn named(word: &[u8]) -> Option<Self> {
+        let all = [
+            ("KEEPREF", Self::KeepRef),
+            ("DELREF", Self::DelRef),
+            ("ACKED", Self::Acked),
+        ];
+        all.into_iter()
+            .find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()))
+            .map(|(_, policy)| policy)
+    }
+}
+
+/// A policy, with the groups that it applies to.
+pub(super) struct References {
+    policy: ReferencePolicy,
+    groups: Vec<ConsumerGroup>,
+}
+
+impl References {
+    pub(super) fn of(
+        draft: &mut Draft,
+        stream: &Opened,
+        policy: ReferencePolicy,
+    ) -> Result<Self, Fault> {
+        let groups = match policy {
+            ReferencePolicy::KeepRef => Vec::new(),
+            _ => stream.groups(draft)?,
+        };
+        Ok(References { policy, groups })
+    }
+
+    /// No entry after this id may be deleted.
+    pub(super) fn horizon(&self) -> Id {
+        let delivered = self.groups.iter().map(|group| group.last).min();
+        delivered
+            .filter(|_| self.policy == ReferencePolicy::Acked)
+            .unwrap_or(Id::MAX)
+    }
+
+    /// Applies the policy to an id. Returns whether its entry may be deleted.
+    pub(super) fn release(
+        &self,
+        draft: &mut Draft,
+        stream: &Opened,
+        id: Id,
+    ) -> Result<bool, Fault> {
+        for group in &self.groups {
+            let is_pending = stream.pending(draft, group, id)?.is_some();
+            match self.policy {
+                ReferencePolicy::Acked if is_pending || id > group.last => return Ok(false),
+                ReferencePolicy::DelRef if is_pending => stream.remove_pending(draft, group, id)?,
+                _ => {}
+            }
+        }
+        Ok(true)
+    }
+}
+
+pub(super) fn xdel(call: &Call, draft: &mut Draft) -> Answer {
+    // A stream's kind is checked before the ids are read.
+    let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
+        return Ok(Reply::Int(0));
+    };
+    let (before, ids) = (stream.len, call.cursor(2).rest());
+    delete(draft, &mut stream, ids, ReferencePolicy::KeepRef, None)?;
+    Ok(Reply::Int(signed(before - stream.len)))
+}
+
+pub(super) fn xdelex(call: &Call, draft: &mut Draft) -> Answer {
+    let stream = Opened::change(draft, call.arg(1))?;
+    let (policy, ids) = parse(call.cursor(2))?;
+    match stream {
+        Some(mut stream) => delete(draft, &mut stream, ids, policy, None),
+        None => Ok(Reply::Array(vec![NOT_FOUND; ids.len()])),
+    }
+}
+
+pub(super) fn xackdel(call: &Call, draft: &mut Draft) -> Answer {
+    let stream = Opened::change(draft, call.arg(1))?;
+    let (policy, ids) = parse(call.cursor(3))?;
+    if let Some(mut stream) = stream
+        && let Some(group) = stream.group(draft, call.arg(2))?
+    {
+        return delete(draft, &mut stream, ids, policy, Some(&group));
+    }
+    Ok(Reply::Array(vec![NOT_FOUND; ids.len()]))
+}
+
+/// `[KEEPREF | DELREF | ACKED] IDS numids id [id ...]`, in either order.
+fn parse(mut rest: Cursor<'_>) -> Result<(ReferencePolicy, &[Bytes]), CommandError> {
+    let (mut policy, mut ids) = (None, None);
+    while let Some(word) = rest.next_arg() {
+        if word.eq_ignore_ascii_case(b"IDS") {
+            let count = parse_i64(rest.expect()?).and_then(|count| usize::try_from(count).ok());
+            let count = count
+                .filter(|count| *count > 0)
+                .ok_or("ERR Number of IDs must be a positive integer")?;
+            ids = Some(
+                rest.next_args(count)
+                    .ok_or("ERR The `numids` parameter must match the number of arguments")?,
+            );
+        } else if policy
+            .replace(ReferencePolicy::named(word).ok_or(SYNTAX)?)
+            .is_some()
+        {
+            return Err(SYNTAX.into());
+        }
+    }
+    Ok((policy.unwrap_or_default(), ids.ok_or(SYNTAX)?))
+}
+
+/// Deletes entries, and replies for each. With a group, only those that are pending there, after it has acknowledged them.
+fn delete(
+    draft: &mut Draft,
+    stream: &mut Opened,
+    named: &[Bytes],
+    policy: ReferencePolicy,
+    acknowledging: Option<&ConsumerGroup>,
+) -> Answer {
+    let (before, first) = (stream.len, stream.log.first);
+    let references = References::of(draft, stream, policy)?;
+    let mut delete_one = |id| -> Result<Reply, Fault> {
+        if let Some(group) = acknowledging {
+            if stream.pending(draft, group, id)?.is_none() {
+                return Ok(NOT_FOUND);
+            }
+            stream.remove_pending(draft, group, id)?;
+        }
+        if !references.release(draft, stream, id)? {
+            return Ok(STILL_REFERENCED);
+        }
+        if stream.entry(draft, id)?.is_none() {
+            return Ok(acknowledging.map_or(NOT_FOUND, |_| DELETED));
+        }
+        stream.remove(draft, id)?;
+        stream.log.deleted = id.max(stream.log.deleted);
+        Ok(DELETED)
+    };
+    let replies = ids(named)?
+        .into_iter()
+        .map(&mut delete_one)
+        .collect::<Result<_, _>>()?;
+    if stream.len < before {
+        stream.find_first(draft, first)?;
+        stream.put_log(draft)?;
+    }
+    Ok(Reply::Array(replies))
+}

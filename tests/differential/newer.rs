@@ -1,0 +1,122 @@
+//! What Redis 8 and Valkey have added. The files in `newer/` hold their recorded replies, so that this needs neither of them.
+//!
+//! Below each command stands its reply in RESP2, and in RESP3 if that differs. The long tests check the files against the real
+//! servers, which `REDIS_8` and `VALKEY` name, and rewrite them if `REDYNAMO_RECORD` is set.
+
+use std::fs;
+
+use redynamo::commands::core::spec::Spec;
+use redynamo::resp::Protocol;
+
+use super::script::words;
+use super::servers::Server;
+
+/// The options that Redis 7.2 does not have.
+pub const OPTIONS: &[&str] = &[
+    "ACKED", "ANDOR", "COUNT", "DELREF", "DIFF", "DIFF1", "IFDEQ", "IFDNE", "IFEQ", "IFNE",
+    "KEEPREF", "NOSCORES", "NOVALUES", "ONE",
+];
+
+/// Each file, and the variable that names the server whose replies it holds.
+const FILES: [(&str, &str); 4] = [
+    ("string", "REDIS_8"),
+    ("streams", "REDIS_8"),
+    ("options", "REDIS_8"),
+    ("valkey", "VALKEY"),
+];
+
+/// Whether a command came after Redis 7.2.
+pub fn is_newer(spec: &Spec) -> bool {
+    spec.since > "7.2.0"
+}
+
+fn path(name: &str) -> String {
+    format!(
+        "{}/tests/differential/newer/{name}.txt",
+        env!("CARGO_MANIFEST_DIR")
+    )
+}
+
+/// A file with this server's replies.
+fn replay(server: &Server, recorded: &str) -> String {
+    let lines = || recorded.lines().filter(|line| !line.starts_with(' '));
+    let [two, three] = [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
+        let mut connection = server.connect(protocol);
+        assert_eq!(connection.call(&words("FLUSHALL")), "+OK\r\n");
+        let reply = |line: &str| match line.chars().next() {
+            None | Some('#') => String::new(),
+            _ => format!("    {}\n", connection.call(&words(line)).escape_ascii()),
+        };
+        lines().map(reply).collect::<Vec<_>>()
+    });
+    let mut replayed = String::new();
+    for ((line, two), three) in lines().zip(&two).zip(&three) {
+        replayed.extend([line, "\n", two, if two == three { "" } else { three }]);
+    }
+    replayed
+}
+
+fn check(server: &Server, name: &str) {
+    let recorded = fs::read_to_string(path(name)).unwrap();
+    let [expected, seen] =
+        [&recorded, &replay(server, &recorded)].map(|text| text.replace("\n ", " "));
+    let pairs = expected.lines().zip(seen.lines());
+    let wrong: Vec<_> = pairs
+        .filter(|(a, b)| a != b)
+        .map(|(a, b)| format!("- {a}\n+ {b}"))
+        .collect();
+    assert!(wrong.is_empty(), "{name}:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_node_and_a_cluster_give_the_recorded_replies() {
+    let (node, cluster) = (Server::ours(), Server::our_cluster());
+    for (name, _) in FILES {
+        check(&node, name);
+        check(&cluster[0], name);
+    }
+}
+
+mod long {
+    use super::*;
+    use crate::calls::Caller;
+    use crate::fuzz::compare;
+
+    /// Commands with something new, beside those that prepare and show their keys.
+    const FAMILIES: [&str; 3] = [
+        "SET GET DELEX DIGEST MSETEX INCREX INCR APPEND PTTL",
+        "XADD XTRIM XDELEX XACKDEL XGROUP|CREATE XREADGROUP XACK XRANGE XLEN XPENDING",
+        "SETBIT BITOP BITFIELD_RO HSET HSCAN ZADD ZUNION ZINTER ZUNIONSTORE ZINTERSTORE",
+    ];
+
+    #[test]
+    #[ignore = "long: needs Redis 8.8 and Valkey 9.1"]
+    fn the_real_servers_give_the_recorded_replies() {
+        for (name, variable) in FILES {
+            let server = Server::named_by(variable);
+            if std::env::var_os("REDYNAMO_RECORD").is_some() {
+                let replayed = replay(&server, &fs::read_to_string(path(name)).unwrap());
+                fs::write(path(name), replayed).unwrap();
+            }
+            check(&server, name);
+        }
+    }
+
+    #[test]
+    #[ignore = "long: needs Redis 8.8"]
+    fn random_calls_are_answered_as_redis_8_does() {
+        let (redis, node, cluster) = (
+            Server::named_by("REDIS_8"),
+            Server::ours(),
+            Server::our_cluster(),
+        );
+        for ours in [&node, &cluster[0]] {
+            for family in FAMILIES {
+                // Redis 8.8 replies twice to a SET with GET and a malformed digest.
+                let caller =
+                    Caller::without(&["GET"], |name| family.split(' ').any(|it| it == name));
+                compare(&redis, ours, caller, |_, _, _, _| false);
+            }
+        }
+    }
+}
