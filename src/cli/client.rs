@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Error, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +38,12 @@ pub fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
 
 /// Connects to a node; nothing may take longer than `timeout`.
 pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Box<dyn Duplex>> {
+    if entrance.address.contains('/') {
+        let socket = UnixStream::connect(&entrance.address)?;
+        socket.set_read_timeout(Some(timeout))?;
+        socket.set_write_timeout(Some(timeout))?;
+        return Ok(Box::new(socket));
+    }
     let socket = dial(&entrance.address, timeout)?;
     let Some(tls) = &entrance.tls else {
         return Ok(Box::new(socket));

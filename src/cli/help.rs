@@ -38,6 +38,7 @@ pub(super) const LOGIN: &str = "\
 As with redis-cli, here and in all subcommands that ask a node:
   -h HOST -p PORT -a PASSWORD                       the node to ask
   -u redis://[[USER]:PASSWORD@]HOST[:PORT]          the same as a URL; rediss:// for TLS
+  -s PATH                                           its Unix socket
   --user NAME --pass PASSWORD                       log in as an ACL user
   --tls --cacert FILE [--cert FILE --key FILE]      speak TLS";
 

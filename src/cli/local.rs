@@ -38,8 +38,9 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Settings that each node needs its own value of, so one value for all nodes is refused.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
 /// Environment variables that must not reach the nodes: the plan has read them.
-const PLANNED: [&str; 6] = [
+const PLANNED: [&str; 7] = [
     "port",
+    "sentinel-port",
     "tls-port",
     "cluster-port",
     "peer-port",
@@ -252,6 +253,7 @@ fn ports(first: &Settings, config: &Config) -> Vec<(&'static str, u16)> {
         ("tls-port", config.tls.port),
     ];
     ports.push(("cluster-port", config.cluster_port));
+    ports.push(("sentinel-port", config.sentinel_port));
     ports.push((
         "peer-port",
         Some(config.peer_port).filter(|_| given("peer-port")),

@@ -215,6 +215,7 @@ pub fn read(
             let url = url::NodeUrl::take(&mut flags)?;
             let tls = take_flag(&mut flags, "--tls") || url.as_ref().is_some_and(|url| url.tls);
             let user = take_value(&mut flags, "--user");
+            let socket = take_value(&mut flags, "-s");
             for (short, long) in REDIS_CLI_FLAGS {
                 flags
                     .iter_mut()
@@ -260,6 +261,9 @@ pub fn read(
             };
             if let Some(url) = url {
                 url.apply(&mut entrance);
+            }
+            if let Some(path) = socket {
+                entrance.use_socket(path.as_ref());
             }
             if let Some(import) = import {
                 return Ok(Invocation::Import(import, entrance));

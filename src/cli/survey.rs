@@ -1,6 +1,7 @@
 //! What all nodes of a cluster say of themselves and of each other, asked at once: what `status`, `top` and `doctor` show.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ const SETTINGS: &str = "*";
 /// The node that the command line connects to, and how.
 #[derive(Debug, Clone, Default)]
 pub struct Entrance {
-    /// `host:port` of a node.
+    /// `host:port` of a node, or the path of its Unix socket, which has a slash.
     pub address: String,
     /// The user to log in as; none for `default`.
     pub user: Option<String>,
@@ -38,7 +39,7 @@ impl Entrance {
     /// The node of these settings, with TLS if they have a port for it or if it is `wanted`.
     pub fn of(config: &Config, wanted: bool) -> Result<Entrance, TlsError> {
         let address = config.tls_address();
-        Ok(Entrance {
+        let mut entrance = Entrance {
             tls: (wanted || address.is_some())
                 .then(|| tls::for_command_line(&config.tls))
                 .transpose()?,
@@ -48,13 +49,29 @@ impl Entrance {
                 .requirepass
                 .as_ref()
                 .map(|password| password.as_str().to_owned()),
-        })
+        };
+        if let Some(path) = config
+            .unix_socket
+            .as_ref()
+            .filter(|_| !config.has_client_port())
+        {
+            entrance.use_socket(path);
+        }
+        Ok(entrance)
+    }
+
+    /// Connects to a Unix socket instead.
+    pub fn use_socket(&mut self, path: &Path) {
+        self.address = Path::new(".").join(path).display().to_string();
     }
 
     /// The way into another node of the cluster.
     pub fn at(&self, node: &SurveyedNode) -> Entrance {
         let address = if self.tls.is_some() && !node.tls_address.is_empty() {
             &node.tls_address
+        } else if node.address.ends_with(":0") {
+            // A node without a port is alone.
+            &self.address
         } else {
             &node.address
         };

@@ -3,13 +3,21 @@
 
 use std::fmt::Write;
 
-/// Why a command is absent for good. A container stands for its subcommands.
+/// Why a command is absent for good.
 const REASONS: &[(&str, &str)] = &[
     ("pfselftest", "a test of Redis' own code"),
-    (
-        "sentinel",
-        "there are no masters to watch over: any node that answers will do",
-    ),
+    ("sentinel|config", NO_ELECTIONS),
+    ("sentinel|debug", NO_ELECTIONS),
+    ("sentinel|failover", NO_ELECTIONS),
+    ("sentinel|flushconfig", NO_ELECTIONS),
+    ("sentinel|info-cache", NO_ELECTIONS),
+    ("sentinel|is-master-down-by-addr", NO_ELECTIONS),
+    ("sentinel|monitor", NO_ELECTIONS),
+    ("sentinel|pending-scripts", NO_ELECTIONS),
+    ("sentinel|remove", NO_ELECTIONS),
+    ("sentinel|reset", NO_ELECTIONS),
+    ("sentinel|set", NO_ELECTIONS),
+    ("sentinel|simulate-failure", NO_ELECTIONS),
 ];
 
 /// Commands that are known and always answer an error, by full name, with the reason or what to use in their place.
@@ -64,6 +72,8 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 const DRAIN: &str = "DYNAMO DRAIN has a node hand over its data and stay";
+const NO_ELECTIONS: &str =
+    "nodes watch each other, and any live one can be the master: there is nothing to manage";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
 const NO_MODULES: &str = "there are no modules";
 const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
@@ -120,11 +130,7 @@ mod tests {
 
     #[test]
     fn every_command_of_redis_is_here_or_has_a_reason_not_to_be() {
-        let has_reason = |name: &str| {
-            REASONS
-                .iter()
-                .any(|(absent, _)| name.split('|').next() == Some(*absent))
-        };
+        let has_reason = |name: &str| REASONS.iter().any(|(absent, _)| name == *absent);
         let unsaid = REDIS_7_2
             .lines()
             .filter(|name| by_full_name(name.as_bytes()).is_none() && !has_reason(name));

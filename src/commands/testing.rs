@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use redynamo::base::glob;
 use redynamo::commands::acl::{Credential, DenialLog, NO_FILE, PasswordHash, Users};
 use redynamo::commands::core::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
 use redynamo::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use redynamo::commands::core::session::{Session, Subscription};
@@ -180,6 +180,9 @@ impl Host for FakeHost {
     }
     fn cluster(&self) -> ClusterFacts {
         self.cluster.clone()
+    }
+    fn sentinel(&self, _: &Session) -> SentinelFacts {
+        SentinelFacts::default()
     }
     fn facts(&self) -> Facts {
         self.facts.clone()

@@ -28,6 +28,7 @@ impl Config {
             ("clients", self.port),
             ("clients with TLS", self.tls.port),
             ("cluster clients", self.cluster_port),
+            ("Sentinel clients", self.sentinel_port),
         ];
         for (who, port) in modes
             .into_iter()
@@ -35,10 +36,12 @@ impl Config {
         {
             facts.push(format!("Serving {who} on {}", addresses(&self.bind, port)));
         }
-        facts.push(format!(
-            "Serving nodes on {}",
-            addresses(&self.peer_bind, self.peer_port)
-        ));
+        if self.has_client_port() {
+            facts.push(format!(
+                "Serving nodes on {}",
+                addresses(&self.peer_bind, self.peer_port)
+            ));
+        }
         if !self.join.is_empty() {
             facts.push(format!("Joining {}", self.join.join(", ")));
         }
@@ -64,6 +67,11 @@ impl Config {
     /// `host:port` at which a program on this machine reaches standalone mode, or cluster mode if that is all.
     pub fn client_address(&self) -> String {
         join_port(self.local_host(), self.client_port())
+    }
+
+    /// Whether clients reach the node by TCP. If they do not, it has no port for peers either.
+    pub fn has_client_port(&self) -> bool {
+        self.client_port() != 0
     }
 
     /// The port by which the node is known.
@@ -118,7 +126,6 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
             text("tls-replication") == "yes" && text("tls-cluster") == "no",
             "tls-replication yes: what nodes send each other is encrypted by tls-cluster yes".to_owned(),
         ),
-        (!text("unixsocket").is_empty(), "unixsocket: there is no such socket, clients need bind and port".to_owned()),
         (
             text("syslog-enabled") == "yes",
             "syslog-enabled yes: the log goes to logfile, or to standard output".to_owned(),
@@ -197,7 +204,6 @@ mod tests {
             ),
             ("cluster-enabled yes", "set cluster-port"),
             ("min-replicas-to-write 1", "write-quorum"),
-            ("unixsocket /run/redis.sock", "bind and port"),
             ("syslog-enabled yes", "logfile"),
         ];
         for (text, part) in cases {

@@ -307,13 +307,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("tls-dh-params-file", SettingKind::Text, "", Live),
     ignored("tls-replication", SettingKind::Bool, "no", Live),
     ignored("tracking-table-max-keys", int(0, LONG), "1000000", Live),
-    ignored("unixsocket", SettingKind::Text, "", Fixed),
-    ignored(
-        "unixsocketperm",
-        SettingKind::Octal { max: 0o777 },
-        "0",
-        Fixed,
-    ),
     hidden("use-exit-on-panic", SettingKind::Bool, "no", Live),
     hidden("watchdog-period", int(0, INT), "0", Live),
 ];

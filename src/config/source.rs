@@ -227,7 +227,7 @@ impl Loader {
                 return Err("modules of Redis cannot be loaded here".to_owned());
             }
             ("sentinel", _) => {
-                return Err("there is no sentinel mode: nodes watch each other".to_owned());
+                return Err("there is no sentinel mode: every node answers as one, see sentinel-port and sentinel-master-name".to_owned());
             }
             _ => return Err(error::unknown(name)),
         }

@@ -250,6 +250,14 @@ pub(super) fn replica_of(words: &[String], _previous: &str) -> Result<String, St
     Ok(format!("{host} {port}"))
 }
 
+/// `sentinel-master-name`: names that can stand in an event and in `INFO`.
+pub(super) fn master_names(words: &[String], _previous: &str) -> Result<String, String> {
+    let is_separator = |letter: char| letter == ',' || letter.is_whitespace();
+    let names = words.iter().flat_map(|word| word.split(is_separator));
+    let names: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
+    Ok(names.join(" "))
+}
+
 fn non_empty(words: &[String]) -> Vec<String> {
     words
         .iter()

@@ -283,6 +283,14 @@ const NETWORK: &[Directive] = &[
         .doc("Addresses for clients; with '-' in front it may be missing on this machine. '*' and '::*' are all."),
     ours("port", PORT, "6379", Fixed).doc("Port for clients: this face is a standalone Redis of any size."),
     ours("cluster-port", PORT, "0", Fixed).doc("Port for cluster clients: this face is a Redis Cluster. 0: none."),
+    ours("unixsocket", SettingKind::Text, "", Fixed)
+        .doc("Path of a Unix socket that serves as port does. With 'port 0' a single node opens no port at all."),
+    ours("unixsocketperm", SettingKind::Octal { max: 0o777 }, "0", Fixed)
+        .doc("Permissions of that socket, such as 770. 0: as the umask leaves them."),
+    ours("sentinel-port", PORT, "0", Fixed)
+        .doc("Port that only tells Sentinel clients which node to use, usually 26379. 0: none; port answers them too."),
+    ours("sentinel-master-name", SettingKind::Words(special::master_names), "", Live)
+        .doc("The names by which Sentinel clients know this cluster. Empty: mymaster, which only sentinel-port lists."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
     ours("peer-bind", SettingKind::Words(special::bind), "", Fixed)
         .doc("Addresses for other nodes. Empty: as bind if there is a cluster-secret, else loopback only."),
@@ -503,6 +511,9 @@ const SECURITY: &[Directive] = &[
     ours("protected-mode", SettingKind::Bool, "yes", Live).doc("Without a password, serve clients of this machine only."),
     ours("requirepass", SettingKind::Text, "", Live).concealed().doc("Password of the user 'default' on this node, which clients give with AUTH. Empty: none."),
     ours("requirepass-file", SettingKind::Text, "", Live).doc("File that holds requirepass. It is read whenever this is set."),
+    ours("sentinel-requirepass", SettingKind::Text, "", Live)
+        .concealed()
+        .doc("Password for sentinel-port, where users and requirepass do not apply. Empty: none."),
     ours("aclfile", SettingKind::Text, "", Fixed)
         .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
     ours("acl-pubsub-default", SettingKind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
@@ -529,6 +540,7 @@ const TLS: &[Directive] = &[
     ),
     ours("cluster-port-tls", PORT_TLS, "auto", Live)
         .doc("TLS on cluster-port. auto: yes with tls-port and 'port 0', else no. optional: as each client likes."),
+    ours("sentinel-port-tls", PORT_TLS, "auto", Live).doc("TLS on sentinel-port, with the values of cluster-port-tls."),
     ours("admin-port-tls", PORT_TLS, "auto", Live)
         .doc("HTTPS on admin-port, with the values of cluster-port-tls. Certificates of clients are not asked for."),
     ours("tls-cert-file", SettingKind::Text, "", Live)

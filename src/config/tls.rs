@@ -39,6 +39,8 @@ pub struct TlsConfig {
     pub cluster: Requirement,
     /// TLS on the port of cluster mode.
     pub cluster_port: Requirement,
+    /// Whether clients of `sentinel-port` speak TLS.
+    pub sentinel_port: Requirement,
     /// TLS on the admin port.
     pub admin_port: Requirement,
     /// The certificate that this node presents.
@@ -91,6 +93,7 @@ impl TlsConfig {
             port,
             cluster: requirement("tls-cluster"),
             cluster_port: requirement("cluster-port-tls"),
+            sentinel_port: requirement("sentinel-port-tls"),
             admin_port: requirement("admin-port-tls"),
             server: files("tls-cert-file", "tls-key-file", "tls-key-file-pass"),
             client: files(
@@ -126,6 +129,8 @@ impl TlsConfig {
     }
 
     fn serves_clients(&self) -> bool {
-        self.port.is_some() || self.cluster_port != Requirement::No
+        self.port.is_some()
+            || self.cluster_port != Requirement::No
+            || self.sentinel_port != Requirement::No
     }
 }

@@ -29,6 +29,16 @@ pub struct Config {
     pub port: Option<u16>,
     /// Port of cluster mode; `None`: not served.
     pub cluster_port: Option<u16>,
+    /// The path of the Unix socket for clients.
+    pub unix_socket: Option<PathBuf>,
+    /// Its permissions.
+    pub unix_socket_mode: Option<u32>,
+    /// The port that serves only Sentinel clients.
+    pub sentinel_port: Option<u16>,
+    /// Its password.
+    pub sentinel_password: Option<Secret>,
+    /// The names that are set for Sentinel clients.
+    pub sentinel_names: Vec<String>,
     /// Addresses for other nodes.
     pub peer_bind: Vec<Bind>,
     /// Port for other nodes.
@@ -207,22 +217,28 @@ impl Config {
         let port = non_zero(values.number("port")?);
         let cluster_port = non_zero(values.number("cluster-port")?);
         let tls = TlsConfig::read(values)?;
-        let base = port.or(tls.port).or(cluster_port).ok_or_else(|| {
-            Unfit::new(
-                "port",
-                "port and cluster-port cannot both be 0 without a tls-port",
-            )
-        })?;
+        let base = port.or(tls.port).or(cluster_port);
         let limit = |class| output_limit(values, class);
         Ok(Config {
             bind: Bind::list(values.named("bind")),
             port,
             cluster_port,
+            unix_socket: values.file("unixsocket"),
+            unix_socket_mode: u32::from_str_radix(values.named("unixsocketperm"), 8)
+                .ok()
+                .filter(|mode| *mode != 0),
+            sentinel_port: non_zero(values.number("sentinel-port")?),
+            sentinel_password: values.secret("sentinel-requirepass"),
+            sentinel_names: values
+                .named("sentinel-master-name")
+                .split_whitespace()
+                .map(str::to_owned)
+                .collect(),
             peer_bind: peer_bind(values),
-            peer_port: derived_port(values, "peer-port", base, PEER_PORT_OFFSET)?,
+            peer_port: derived_port(values, "peer-port", base, PEER_PORT_OFFSET)?.unwrap_or(0),
             admin_port: match values.named("admin-port") {
                 "off" => None,
-                _ => Some(derived_port(values, "admin-port", base, ADMIN_PORT_OFFSET)?),
+                _ => derived_port(values, "admin-port", base, ADMIN_PORT_OFFSET)?,
             },
             needs_admin_port: values.named("admin-port") != "0",
             announce_ip: values.optional("cluster-announce-ip"),
@@ -240,7 +256,7 @@ impl Config {
                 .collect(),
             node_name: values
                 .optional("node-name")
-                .unwrap_or_else(|| format!("{}-{base}", host_name())),
+                .unwrap_or_else(|| format!("{}-{}", host_name(), base.unwrap_or(0))),
             cluster_name: values.owned("cluster-name"),
             cluster_secret: values.secret("cluster-secret"),
             alternate_secret: values.secret("cluster-secret-alternate"),
@@ -390,7 +406,26 @@ impl Config {
     }
 
     fn check_ports(&self) -> Result<(), Unfit> {
+        if !self.has_client_port() && self.unix_socket.is_none() {
+            return Err(Unfit::new(
+                "port",
+                "port and cluster-port cannot both be 0 without a tls-port or a unixsocket",
+            ));
+        }
+        if !self.has_client_port() && (!self.join.is_empty() || self.sentinel_port.is_some()) {
+            return Err(Unfit::new(
+                "port",
+                "join and sentinel-port need a port or a tls-port besides the unixsocket",
+            ));
+        }
+        if self.sentinel_port.is_some() && self.sentinel_port == self.admin_port {
+            return Err(Unfit::new(
+                "sentinel-port",
+                "that is also the port of /metrics: set admin-port to a free one, such as 9121",
+            ));
+        }
         let ports = [
+            ("sentinel-port", self.sentinel_port),
             ("port", self.port),
             ("tls-port", self.tls.port),
             ("cluster-port", self.cluster_port),
@@ -450,14 +485,20 @@ fn non_zero(port: u16) -> Option<u16> {
     Some(port).filter(|port| *port > 0)
 }
 
-fn derived_port(values: &Values, name: &'static str, base: u16, offset: u16) -> Result<u16, Unfit> {
+fn derived_port(
+    values: &Values,
+    name: &'static str,
+    base: Option<u16>,
+    offset: u16,
+) -> Result<Option<u16>, Unfit> {
     if let Some(port) = non_zero(values.number(name)?) {
-        return Ok(port);
+        return Ok(Some(port));
     }
     // Above, or below where that is no port. One of both is.
-    Ok(base
-        .checked_add(offset)
-        .unwrap_or(base.saturating_sub(offset)))
+    Ok(base.map(|base| {
+        base.checked_add(offset)
+            .unwrap_or(base.saturating_sub(offset))
+    }))
 }
 
 fn peer_bind(values: &Values) -> Vec<Bind> {

@@ -398,7 +398,9 @@ impl Link {
                 input,
                 self.state.lock().last_taken,
             ))),
-            Err(error) if error.kind() == ErrorKind::TimedOut => abandon(stream.socket()),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                stream.socket().into_iter().for_each(abandon)
+            }
             Err(_) => {}
         }
         ended

@@ -316,7 +316,12 @@ pub async fn accept(
     let mut member = hello.member.clone();
     if member.host.is_empty() {
         // It listens everywhere: others reach it where this node sees it.
-        member.host = stream.socket().peer_addr()?.ip().to_canonical().to_string();
+        member.host = stream
+            .socket()?
+            .peer_addr()?
+            .ip()
+            .to_canonical()
+            .to_string();
     }
     if let Some(clusters) = objection {
         introduction.claims.make(ClusterClaim {

@@ -27,6 +27,7 @@ mod protection;
 mod schedule;
 mod sockets;
 pub mod supervisor;
+mod unix_socket;
 mod vacant;
 mod watch;
 
@@ -193,9 +194,10 @@ async fn serve(
     let config = settings.config();
     watch_for_the_end(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
-    // The file with the process id may lie in it.
+    // The Unix socket and the file with the process id may lie in it.
     std::fs::create_dir_all(&config.dir)
         .map_err(|error| StartError(format!("{}: {error}", config.dir.display())))?;
+    let _socket_file = listeners.bind_unix(&config)?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
     let supervisor = Supervisor::find(config.supervised);
     let links = Arc::new(Links::new(MemoryShares::of(&config).part(16)));
@@ -275,6 +277,7 @@ async fn serve(
     tokio::spawn(server.clone().sample_loop());
     tokio::spawn(server.clone().watch_memory());
     tokio::spawn(server.clone().watch_slots());
+    tokio::spawn(server.clone().watch_master());
     tokio::spawn(server.clone().finish_orphans());
     tokio::spawn(schedule::run(server.clone()));
     tokio::spawn(healing::run(server.clone()));

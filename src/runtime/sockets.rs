@@ -10,16 +10,15 @@ use super::StartError;
 use super::links::Links;
 use super::meeting::Introduction;
 use super::peers::accept_peers;
+use super::unix_socket::SocketFile;
 use crate::config::{Bind, Config};
 use crate::node::CurrentNode;
-use crate::server::listener::ClientPort;
+use crate::server::listener::{ClientPort, Listener};
 use crate::server::{Server, admin};
 
 /// Everything this node listens on.
 pub struct Listeners {
-    clients: Vec<TcpListener>,
-    tls_clients: Vec<TcpListener>,
-    cluster_clients: Vec<TcpListener>,
+    clients: Vec<(Listener, ClientPort)>,
     peers: Vec<TcpListener>,
     admin: Vec<TcpListener>,
 }
@@ -28,11 +27,20 @@ impl Listeners {
     /// Binds all ports that the configuration names.
     pub fn bind(config: &Config) -> Result<Listeners, StartError> {
         let backlog = config.tcp_backlog;
+        let mut clients = Vec::new();
+        for (port, kind) in [
+            (config.port, ClientPort::Plain),
+            (config.tls.port, ClientPort::Tls),
+            (config.cluster_port, ClientPort::Cluster),
+            (config.sentinel_port, ClientPort::Sentinel),
+        ] {
+            let bound = bind_all(&config.bind, port, backlog)?.into_iter();
+            clients.extend(bound.map(|listener| (Listener::Tcp(listener), kind)));
+        }
+        let peer_port = config.has_client_port().then_some(config.peer_port);
         Ok(Listeners {
-            clients: bind_all(&config.bind, config.port, backlog)?,
-            tls_clients: bind_all(&config.bind, config.tls.port, backlog)?,
-            cluster_clients: bind_all(&config.bind, config.cluster_port, backlog)?,
-            peers: bind_all(&config.peer_bind, Some(config.peer_port), backlog)?,
+            clients,
+            peers: bind_all(&config.peer_bind, peer_port, backlog)?,
             admin: match bind_all(&config.bind, config.admin_port, backlog) {
                 // Nobody asked for this port, and Sentinel of Redis has the same one if nobody says otherwise.
                 Err(error) if !config.needs_admin_port => {
@@ -45,6 +53,29 @@ impl Listeners {
                 admin => admin?,
             },
         })
+    }
+
+    /// Adds the Unix socket, if one is set. A node that has a port starts without it if need be: 0.2.0 ignored the setting.
+    pub fn bind_unix(&mut self, config: &Config) -> Result<Option<SocketFile>, StartError> {
+        let Some(path) = &config.unix_socket else {
+            return Ok(None);
+        };
+        match SocketFile::listen(path, config.unix_socket_mode, config.tcp_backlog) {
+            Ok((file, listener)) => {
+                tracing::info!("Serving clients on {}", path.display());
+                self.clients
+                    .push((Listener::Unix(listener), ClientPort::Plain));
+                Ok(Some(file))
+            }
+            Err(error) => {
+                let why = format!("Could not listen on unixsocket {}: {error}", path.display());
+                if !config.has_client_port() {
+                    return Err(StartError(why));
+                }
+                tracing::warn!("{why}");
+                Ok(None)
+            }
+        }
     }
 
     /// The sockets for peers, until they are served.
@@ -74,14 +105,8 @@ impl Listeners {
         for listener in self.admin.drain(..) {
             tokio::spawn(admin::serve(listener, server.clone()));
         }
-        for listener in self.clients.drain(..) {
-            tokio::spawn(server.clone().accept(listener, ClientPort::Plain));
-        }
-        for listener in self.tls_clients.drain(..) {
-            tokio::spawn(server.clone().accept(listener, ClientPort::Tls));
-        }
-        for listener in self.cluster_clients.drain(..) {
-            tokio::spawn(server.clone().accept(listener, ClientPort::Cluster));
+        for (listener, port) in self.clients.drain(..) {
+            tokio::spawn(server.clone().accept(listener, port));
         }
     }
 }

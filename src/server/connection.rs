@@ -28,7 +28,6 @@ use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use smallvec::SmallVec;
-use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
@@ -147,7 +146,7 @@ impl Server {
     /// may be accepted before its task first runs.
     pub fn serve(
         self: Arc<Self>,
-        socket: TcpStream,
+        socket: Stream,
         tls: Requirement,
         session: Session,
     ) -> impl Future<Output = ()> + Send {
@@ -157,7 +156,7 @@ impl Server {
 
     async fn serve_counted(
         self: Arc<Self>,
-        socket: TcpStream,
+        socket: Stream,
         tls: Requirement,
         session: Session,
         client: Arc<Client>,
@@ -165,7 +164,7 @@ impl Server {
         let id = session.id;
         self.logins
             .set_pending(id, !session.authenticated || tls == Requirement::Yes);
-        let mut decoder = Decoder::new(self.limits(session.authenticated));
+        let mut decoder = Decoder::new(self.limits(&session));
         decoder.set_budget(self.node().replica().pages().budget().clone());
         let connection = Connection {
             decoder,
@@ -202,19 +201,19 @@ impl Server {
         self.pubsub.forget(id);
     }
 
-    fn limits(&self, authenticated: bool) -> Limits {
+    fn limits(&self, session: &Session) -> Limits {
         let max_bulk =
             usize::try_from(self.settings.config().proto_max_bulk_len).unwrap_or(usize::MAX);
         Limits {
             max_bulk,
-            authenticated,
+            authenticated: session.authenticated && !session.is_sentinel,
             ..Limits::default()
         }
     }
 }
 
 impl Connection {
-    async fn run(mut self, socket: TcpStream, tls: Requirement) {
+    async fn run(mut self, socket: Stream, tls: Requirement) {
         let Some(mut stream) = Box::pin(self.server.meet(socket, tls, &mut self.session)).await
         else {
             return;
@@ -294,7 +293,7 @@ impl Connection {
     fn follow_login(&mut self) {
         if self.trusted != self.session.authenticated {
             self.trusted = self.session.authenticated;
-            self.decoder.set_limits(self.server.limits(self.trusted));
+            self.decoder.set_limits(self.server.limits(&self.session));
             self.server
                 .logins
                 .set_pending(self.session.id, !self.trusted);

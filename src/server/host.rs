@@ -11,7 +11,7 @@ use super::observe::facts;
 use super::observe::system;
 use super::{Server, file_limit, users};
 use crate::commands::core::facts::{
-    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry,
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
 use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use crate::commands::core::session::Subscription;
@@ -210,6 +210,10 @@ impl Host for Server {
 
     fn cluster(&self) -> ClusterFacts {
         facts::cluster(&self.node())
+    }
+
+    fn sentinel(&self, session: &Session) -> SentinelFacts {
+        self.sentinel_facts(session)
     }
 
     fn facts(&self) -> Facts {

@@ -1,14 +1,14 @@
 //! Accepting clients: limits, protected mode, and sockets set as Redis sets them; and sending them away.
 
 use std::collections::VecDeque;
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -29,12 +29,14 @@ or, if the network is trusted, set 'protected-mode no'.";
 /// The ports on which clients are served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientPort {
-    /// `port`
+    /// `port`, and `unixsocket`
     Plain,
     /// `tls-port`
     Tls,
     /// `cluster-port`
     Cluster,
+    /// `sentinel-port`
+    Sentinel,
 }
 
 impl ClientPort {
@@ -43,14 +45,36 @@ impl ClientPort {
             ClientPort::Plain => (ClientMode::Standalone, Requirement::No),
             ClientPort::Tls => (ClientMode::Standalone, Requirement::Yes),
             ClientPort::Cluster => (ClientMode::Cluster, config.tls.cluster_port),
+            ClientPort::Sentinel => (ClientMode::Standalone, config.tls.sentinel_port),
         }
+    }
+}
+
+/// A socket that clients connect to.
+pub enum Listener {
+    /// A port.
+    Tcp(TcpListener),
+    /// `unixsocket`
+    Unix(UnixListener),
+}
+
+impl Listener {
+    /// The next client, and its address if it has one.
+    async fn accept(&self) -> io::Result<(Stream, Option<SocketAddr>)> {
+        Ok(match self {
+            Listener::Tcp(listener) => {
+                let (socket, peer) = listener.accept().await?;
+                (Stream::Plain(socket), Some(peer))
+            }
+            Listener::Unix(listener) => (Stream::Unix(listener.accept().await?.0), None),
+        })
     }
 }
 
 /// A client that was accepted, and is neither let in nor turned away yet.
 struct Newcomer {
-    stream: TcpStream,
-    peer: SocketAddr,
+    stream: Stream,
+    peer: Option<SocketAddr>,
     /// Until when it waits for another client to leave.
     until: Instant,
     /// Without one it may not wait.
@@ -62,7 +86,7 @@ impl Server {
     ///
     /// A client that has just left may still be counted, so one that finds no room waits a moment. Later ones wait behind it:
     /// the place that comes free is not theirs.
-    pub async fn accept(self: Arc<Self>, listener: TcpListener, port: ClientPort) {
+    pub async fn accept(self: Arc<Self>, listener: Listener, port: ClientPort) {
         let mut line = VecDeque::<Newcomer>::new();
         loop {
             let accepted = match line.front() {
@@ -110,32 +134,49 @@ impl Server {
             && self.users.is_open()
     }
 
-    fn admit(self: Arc<Self>, stream: TcpStream, peer: SocketAddr, port: ClientPort) {
+    fn admit(self: Arc<Self>, stream: Stream, peer: Option<SocketAddr>, port: ClientPort) {
         let config = self.settings.config();
         let (mode, tls) = port.mode_and_tls(&config);
-        if self.is_full() {
+        // Sentinel clients may need no password, and must not take the last places from those that have one.
+        let is_sentinel = port == ClientPort::Sentinel;
+        if self.is_full()
+            || is_sentinel && self.clients.len() * 10 >= config.maxclients as usize * 9
+        {
             return self.turn_away(stream, tls, TOO_MANY);
         }
         let is_early = self.is_starting();
-        if self.is_protected_from(peer) {
+        if is_sentinel && is_early {
+            return self.turn_away(stream, tls, LOADING);
+        }
+        if peer.is_some_and(|peer| self.is_protected_from(peer)) {
             // A node that starts may yet learn of a password.
             return self.turn_away(stream, tls, if is_early { LOADING } else { PROTECTED });
         }
-        let _ = stream.set_nodelay(true);
-        if let Some(interval) = config.tcp_keepalive {
-            let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive(interval));
-        }
-        let laddr = stream
-            .local_addr()
-            .map_or_else(|_| String::new(), |addr| addr.to_string());
+        let laddr = if let Ok(socket) = stream.socket() {
+            let _ = socket.set_nodelay(true);
+            if let Some(interval) = config.tcp_keepalive {
+                let _ = SockRef::from(socket).set_tcp_keepalive(&keepalive(interval));
+            }
+            socket.local_addr().ok().map(|addr| addr.to_string())
+        } else {
+            config
+                .unix_socket
+                .as_ref()
+                .map(|path| format!("{}:0", path.display()))
+        };
+        let laddr = laddr.unwrap_or_default();
         let mut session = Session::new(
             self.clients.next_id(),
-            peer.to_string(),
+            peer.map_or_else(|| laddr.clone(), |peer| peer.to_string()),
             laddr,
             self.users.is_open(),
         );
         session.early = is_early.then(|| (session.user.clone(), Credential::Nothing));
         session.mode = mode;
+        session.is_unix = peer.is_none();
+        if is_sentinel {
+            session.become_sentinel(config.sentinel_password.is_some());
+        }
         session.slots_seen = Some(self.node().coordinator.view.load().slots.hash);
         if mode == ClientMode::Cluster {
             self.slots.note(&self.node());
@@ -147,13 +188,14 @@ impl Server {
     /// The handshake of a client, where its port has one. Its certificate may log it in.
     pub(super) async fn meet(
         &self,
-        socket: TcpStream,
+        socket: Stream,
         tls: Requirement,
         session: &mut Session,
     ) -> Option<Stream> {
         let stream = self.handshake(socket, tls).await?;
         session.tls = stream.is_tls();
         if self.settings.config().tls.user_by_name
+            && !session.is_sentinel
             && let Some(name) = stream.common_name()
         {
             self.log_in_by_certificate(session, &name);
@@ -161,12 +203,14 @@ impl Server {
         Some(stream)
     }
 
-    async fn handshake(&self, socket: TcpStream, tls: Requirement) -> Option<Stream> {
-        // A plain client may be told something before it has said a word.
-        if tls == Requirement::No {
-            return Some(Stream::Plain(socket));
+    async fn handshake(&self, stream: Stream, tls: Requirement) -> Option<Stream> {
+        match stream {
+            Stream::Plain(socket) if tls != Requirement::No => {
+                self.accept_or_log(socket, Party::Client, tls).await
+            }
+            // A plain client may be told something before it has said a word.
+            plain => Some(plain),
         }
-        self.accept_or_log(socket, Party::Client, tls).await
     }
 
     /// A connection after its handshake; the log says why there is none.
@@ -192,14 +236,16 @@ impl Server {
         met.ok()
     }
 
-    fn turn_away(self: Arc<Self>, stream: TcpStream, tls: Requirement, why: &str) {
+    fn turn_away(self: Arc<Self>, stream: Stream, tls: Requirement, why: &str) {
         let why = format!("-{why}\r\n").into_bytes();
         self.stats.here().rejected_connections.add(1);
         // They do not count as clients, and each has a file open: in a crowd the others are gone at once.
         let Ok(place) = SENT_AWAY.try_acquire() else {
-            if tls == Requirement::No {
-                let _ = stream.into_std().and_then(|mut stream| stream.write(&why));
-            }
+            let _ = match &stream {
+                Stream::Plain(socket) if tls == Requirement::No => SockRef::from(socket).send(&why),
+                Stream::Unix(socket) => SockRef::from(socket).send(&why),
+                _ => return,
+            };
             return;
         };
         tokio::spawn(async move {

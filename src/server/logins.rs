@@ -115,8 +115,19 @@ impl Server {
         user: &[u8],
         password: &[u8],
     ) -> Result<(), CommandError> {
-        let credential = Credential::Password(PasswordHash::of(password));
-        let accepted = session.log_in(&self.users, user, credential);
+        let given = PasswordHash::of(password);
+        let credential = Credential::Password(given);
+        let accepted = if session.is_sentinel {
+            let config = self.settings.config();
+            let set = config.sentinel_password.as_ref();
+            session.log_in_as_sentinel(
+                user,
+                &given,
+                set.map(|it| PasswordHash::of(it.as_str().as_bytes())),
+            )
+        } else {
+            session.log_in(&self.users, user, credential)
+        };
         session.delay = self.logins.note(&session.addr, user, !accepted);
         match (accepted, &mut session.early) {
             (true, None) => {}

@@ -37,6 +37,7 @@ mod removal_loss;
 pub mod rename;
 mod scripts;
 mod scrub;
+mod sentinel;
 pub mod slots;
 pub mod starting;
 #[cfg(test)]

@@ -58,6 +58,8 @@ struct Subscriber {
 /// The messages that are queued for one client.
 pub struct Inbox {
     client: Arc<Client>,
+    /// A client of `sentinel-port` gets nothing that is published.
+    is_sentinel: bool,
     waiting: Mutex<Waiting>,
     /// Notified when a message arrives.
     bell: Notify,
@@ -210,6 +212,29 @@ impl PubSub {
     fn limit(&self) -> OutputLimit {
         self.settings.config().pubsub_output_limit
     }
+
+    /// Sends an event to this node's subscribers, worded for each. On the other ports than `sentinel-port`, it goes only to
+    /// those that spell out its channel: an application that listens to `*` expects its own messages.
+    pub fn send_sentinel_event(
+        &self,
+        channel: &'static str,
+        text: impl Fn(&Session) -> Option<String>,
+    ) {
+        let news = |message: String| News {
+            shard: false,
+            channel: channel.into(),
+            message: message.into(),
+        };
+        let (register, empty) = (self.register.read(), news(String::new()));
+        for (pattern, inbox) in register.receivers(&empty) {
+            let text = text(&inbox.client.state.lock().session);
+            if let Some(text) =
+                text.filter(|_| inbox.is_sentinel || pattern.is_none_or(|it| it == channel))
+            {
+                inbox.put(message_of(&news(text), pattern), &self.limit());
+            }
+        }
+    }
 }
 
 impl Audience for PubSub {
@@ -219,18 +244,12 @@ impl Audience for PubSub {
         }
     }
 
-    fn count(&self, News { shard, channel, .. }: &News) -> usize {
+    fn count(&self, news: &News) -> usize {
         let register = self.register.read();
-        if *shard {
-            return register.shards.get(channel).map_or(0, BTreeMap::len);
-        }
-        let patterns = register.patterns.iter();
-        let fitting = patterns
-            .filter_map(|(pattern, inboxes)| glob::matches(pattern, channel).then_some(inboxes));
-        fitting
-            .chain(register.channels.get(channel))
-            .map(BTreeMap::len)
-            .sum()
+        register
+            .receivers(news)
+            .filter(|it| !it.1.is_sentinel)
+            .count()
     }
 
     fn hear(&self, news: &News) -> usize {
@@ -239,43 +258,10 @@ impl Audience for PubSub {
             return 0;
         }
         let limit = self.limit();
-        let News {
-            shard,
-            channel,
-            message,
-        } = news;
-        let (names, word) = if *shard {
-            (&register.shards, "smessage")
-        } else {
-            (&register.channels, "message")
-        };
-        let said = [
-            Reply::bulk_static(word),
-            Reply::Bulk(channel.clone()),
-            Reply::Bulk(message.clone()),
-        ];
         let mut heard = 0;
-        for inbox in names.get(channel).into_iter().flat_map(BTreeMap::values) {
-            inbox.put(Reply::Push(said.to_vec()), &limit);
+        for (pattern, inbox) in register.receivers(news).filter(|it| !it.1.is_sentinel) {
+            inbox.put(message_of(news, pattern), &limit);
             heard += 1;
-        }
-        let fitting = register
-            .patterns
-            .iter()
-            .filter(|(pattern, _)| !shard && glob::matches(pattern, channel));
-        for (pattern, listeners) in fitting {
-            let [_, channel, message] = &said;
-            let pattern = Reply::Bulk(pattern.clone());
-            let said = [
-                Reply::bulk_static("pmessage"),
-                pattern,
-                channel.clone(),
-                message.clone(),
-            ];
-            listeners
-                .values()
-                .for_each(|inbox| inbox.put(Reply::Push(said.to_vec()), &limit));
-            heard += listeners.len();
         }
         heard
     }
@@ -307,7 +293,40 @@ impl Audience for PubSub {
     }
 }
 
+fn message_of(news: &News, pattern: Option<&Bytes>) -> Reply {
+    let word = match pattern {
+        Some(_) => "pmessage",
+        None if news.shard => "smessage",
+        None => "message",
+    };
+    let parts = pattern.into_iter().chain([&news.channel, &news.message]);
+    let parts = [word.into()].into_iter().chain(parts.cloned());
+    Reply::Push(parts.map(Reply::Bulk).collect())
+}
+
 impl Register {
+    /// The subscriptions that a message fits, each with its pattern if it has one.
+    fn receivers<'a>(
+        &'a self,
+        news: &'a News,
+    ) -> impl Iterator<Item = (Option<&'a Bytes>, &'a Arc<Inbox>)> {
+        let names = if news.shard {
+            &self.shards
+        } else {
+            &self.channels
+        };
+        let named = names.get(&news.channel).map(|listeners| (None, listeners));
+        let fitting = self
+            .patterns
+            .iter()
+            .filter(|(pattern, _)| !news.shard && glob::matches(pattern, &news.channel))
+            .map(|(pattern, listeners)| (Some(pattern), listeners));
+        named
+            .into_iter()
+            .chain(fitting)
+            .flat_map(|(pattern, listeners)| listeners.values().map(move |inbox| (pattern, inbox)))
+    }
+
     fn subscriber(&mut self, id: u64, client: Arc<Client>) -> &mut Subscriber {
         let new = || Subscriber {
             inbox: Arc::new(Inbox::of(client)),
@@ -339,8 +358,10 @@ impl Register {
 
 impl Inbox {
     fn of(client: Arc<Client>) -> Inbox {
+        let is_sentinel = client.state.lock().session.is_sentinel;
         Inbox {
             client,
+            is_sentinel,
             waiting: Mutex::default(),
             bell: Notify::new(),
         }

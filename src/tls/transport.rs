@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 
 use super::trust::common_name;
@@ -15,6 +15,8 @@ use super::trust::common_name;
 pub enum Stream {
     /// Not encrypted.
     Plain(TcpStream),
+    /// A client of the Unix socket.
+    Unix(UnixStream),
     /// After its handshake.
     Tls(Box<TlsStream<TcpStream>>),
 }
@@ -25,11 +27,12 @@ impl Stream {
         matches!(self, Stream::Tls(_))
     }
 
-    /// The socket below it.
-    pub fn socket(&self) -> &TcpStream {
+    /// The TCP socket below it.
+    pub fn socket(&self) -> io::Result<&TcpStream> {
         match self {
-            Stream::Plain(socket) => socket,
-            Stream::Tls(stream) => stream.get_ref().0,
+            Stream::Plain(socket) => Ok(socket),
+            Stream::Unix(_) => Err(ErrorKind::Unsupported.into()),
+            Stream::Tls(stream) => Ok(stream.get_ref().0),
         }
     }
 
@@ -68,6 +71,7 @@ impl Stream {
     pub fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Plain(socket) => socket.try_write(bytes),
+            Stream::Unix(socket) => socket.try_write(bytes),
             Stream::Tls(stream) => {
                 match Pin::new(stream).poll_write(&mut Context::from_waker(Waker::noop()), bytes) {
                     Poll::Ready(written) => written,
@@ -86,6 +90,7 @@ impl AsyncRead for Stream {
     ) -> Poll<io::Result<()>> {
         let mut stream = match self.get_mut() {
             Stream::Plain(socket) => return Pin::new(socket).poll_read(cx, buf),
+            Stream::Unix(socket) => return Pin::new(socket).poll_read(cx, buf),
             Stream::Tls(stream) => Pin::new(stream),
         };
         if TlsStream::get_ref(&stream).1.wants_write() {
@@ -109,6 +114,7 @@ impl AsyncWrite for Stream {
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
             Stream::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
+            Stream::Unix(socket) => Pin::new(socket).poll_write(cx, bytes),
             Stream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
     }
@@ -116,6 +122,7 @@ impl AsyncWrite for Stream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plain(socket) => Pin::new(socket).poll_flush(cx),
+            Stream::Unix(socket) => Pin::new(socket).poll_flush(cx),
             Stream::Tls(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
@@ -123,6 +130,7 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Stream::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
+            Stream::Unix(socket) => Pin::new(socket).poll_shutdown(cx),
             Stream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }

@@ -31,7 +31,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
 # They start nodes of their own.
-BY_THEMSELVES = ["ordinary", "readme", "restarts", "tls"]
+BY_THEMSELVES = ["ordinary", "readme", "restarts", "sentinel", "tls"]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
 # Longer than any script takes on a busy machine.
@@ -85,6 +85,7 @@ def all_suites():
         "ordinary": [sys.executable, "ordinary.py"],
         "readme": [sys.executable, "readme.py"],
         "restarts": [python, "restarts.py"],
+        "sentinel": [python, "sentinel.py", node],
         "tls": [python, "tls.py", node],
     }
     return suites
@@ -92,9 +93,9 @@ def all_suites():
 
 def install(suites):
     """Installs the libraries that are not there yet, in the versions that this directory names."""
-    if any("py" in name.split("-") or name in ("applications", "restarts", "tls") for name in suites):
+    if any("py" in name.split("-") or name in ("applications", "restarts", "sentinel", "tls") for name in suites):
         install_python()
-    if {"ioredis", "iovalkey", "node-redis", "bullmq", "tls"} & {name.removesuffix("-cluster") for name in suites}:
+    if {"ioredis", "iovalkey", "node-redis", "bullmq", "sentinel", "tls"} & {name.removesuffix("-cluster") for name in suites}:
         install_node("node", HERE / "package.json")
 
 

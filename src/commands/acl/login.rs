@@ -15,7 +15,7 @@ impl Session {
     /// Logs the session in as `name` if the credential is valid; otherwise changes nothing.
     pub fn log_in(&mut self, users: &Users, name: &[u8], credential: Credential) -> bool {
         let generation = users.generation();
-        let Some((user, removals)) = users.get(name) else {
+        let Some((user, removals)) = users.get(name).filter(|_| !self.is_sentinel) else {
             return false;
         };
         let accepted = match credential {
@@ -44,6 +44,9 @@ impl Session {
     /// Looks its user up again. If that is gone, the session may do nothing more, and closes.
     pub fn catch_up(&mut self, users: &Users) {
         self.login.generation = users.generation();
+        if self.is_sentinel {
+            return;
+        }
         let user = match users.get(&self.user) {
             Some((user, removals)) if removals == self.login.removals => user,
             _ => {

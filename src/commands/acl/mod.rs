@@ -16,6 +16,7 @@ mod permitted;
 mod record;
 mod rule;
 mod selector;
+mod sentinel_rights;
 mod user;
 mod users;
 

@@ -137,6 +137,40 @@ pub struct ClusterNode {
     pub myself: bool,
 }
 
+/// The cluster as one Sentinel client sees it.
+#[derive(Debug, Clone, Default)]
+pub struct SentinelFacts {
+    /// The names of the master.
+    pub names: Vec<String>,
+    /// Whether `SENTINEL MASTERS` lists them to this client.
+    pub lists_names: bool,
+    /// The nodes that have a port for this client.
+    pub nodes: Vec<SentinelNode>,
+    /// W.
+    pub write_quorum: usize,
+    /// How long a node may be silent before it counts as down.
+    pub down_after_ms: u64,
+}
+
+/// One node, as a Sentinel client sees it.
+#[derive(Debug, Clone)]
+pub struct SentinelNode {
+    /// 40 hex digits.
+    pub id: String,
+    /// Where the client reaches it.
+    pub host: String,
+    /// Its port for commands.
+    pub port: u16,
+    /// Its port of the kind that the client has asked on.
+    pub sentinel_port: Option<u16>,
+    /// It answers.
+    pub is_up: bool,
+    /// Clients are sent to it.
+    pub is_master: bool,
+    /// It is the node that was asked.
+    pub is_myself: bool,
+}
+
 /// Connections.
 #[derive(Debug, Clone, Default)]
 pub struct ClientsFacts {

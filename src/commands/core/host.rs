@@ -4,7 +4,9 @@ use bytes::Bytes;
 
 use super::call::Call;
 use super::errors::{Answer, CommandError};
-use super::facts::{ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SlowEntry};
+use super::facts::{
+    ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
+};
 use super::handling::Mark;
 use super::operator::OperatorRequest;
 use super::requests::News;
@@ -105,6 +107,9 @@ pub trait Host: Send + Sync {
 
     /// The cluster as cluster mode shows it now.
     fn cluster(&self) -> ClusterFacts;
+
+    /// The cluster as this Sentinel client sees it now.
+    fn sentinel(&self, session: &Session) -> SentinelFacts;
 
     /// What the node knows of itself now.
     fn facts(&self) -> Facts;

@@ -204,6 +204,10 @@ pub struct Session {
     pub delay: Duration,
     /// Whether it speaks TLS.
     pub tls: bool,
+    /// Whether it came through the Unix socket. Both addresses are then `path:0`.
+    pub is_unix: bool,
+    /// Whether it came through `sentinel-port`.
+    pub is_sentinel: bool,
     /// Whether `EXEC` is running its commands.
     pub executes: bool,
     /// `CLIENT SETNAME`.
@@ -283,6 +287,12 @@ impl Session {
         self.subscribed.any() && self.protocol == Protocol::Resp2
     }
 
+    /// The host at which the client has reached this node.
+    pub fn local_host(&self) -> &str {
+        let address = self.laddr.rsplit_once(':').filter(|_| !self.is_unix);
+        address.map_or("127.0.0.1", |(host, _)| host.trim_matches(['[', ']']))
+    }
+
     /// Resets the session as Redis' `RESET` does. The client library's name and version stay.
     pub fn reset(&mut self, authenticated: bool) {
         let fresh = Session::new(
@@ -296,6 +306,7 @@ impl Session {
             lib_ver: std::mem::take(&mut self.lib_ver),
             mode: self.mode,
             tls: self.tls,
+            is_unix: self.is_unix,
             early: self
                 .early
                 .as_ref()

@@ -199,6 +199,7 @@ fn flags(facts: &ClientFacts) -> String {
         (session.multi.is_some(), 'x'),
         (facts.blocked, 'b'),
         (session.closing, 'c'),
+        (session.is_unix, 'U'),
         (session.no_evict, 'e'),
         (session.no_touch, 'T'),
     ];

@@ -342,10 +342,7 @@ fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandE
 /// A node's host as a client is told it: one that does not know its own is where the client reached it.
 pub(super) fn host_of<'a>(node: &'a ClusterNode, session: &'a Session) -> &'a str {
     if node.host.is_empty() && node.myself {
-        session
-            .laddr
-            .rsplit_once(':')
-            .map_or("", |(host, _)| host.trim_matches(['[', ']']))
+        session.local_host()
     } else {
         &node.host
     }
@@ -681,11 +678,5 @@ mod tests {
                 "{own}"
             );
         }
-    }
-
-    #[test]
-    fn there_is_no_sentinel() {
-        let text = "-ERR unknown command 'SENTINEL', with args beginning with: 'MASTERS' \r\n";
-        Bench::new().check("SENTINEL MASTERS", text);
     }
 }

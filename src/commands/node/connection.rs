@@ -119,7 +119,9 @@ const NAME_REFUSED: &str =
 
 fn auth(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     match call.args {
-        [_, _] if host.has_no_password(DEFAULT_USER.as_bytes()) => Err(NO_PASSWORD_SET.into()),
+        [_, _] if !session.is_sentinel && host.has_no_password(DEFAULT_USER.as_bytes()) => {
+            Err(NO_PASSWORD_SET.into())
+        }
         [_, password] => host.authenticate(call, session, DEFAULT_USER.as_bytes(), password),
         [_, user, password] => host.authenticate(call, session, user, password),
         _ => Err(SYNTAX.into()),
@@ -210,6 +212,8 @@ fn greeting(session: &Session) -> Reply {
             "mode",
             Reply::bulk_static(if session.mode == ClientMode::Cluster {
                 "cluster"
+            } else if session.is_sentinel {
+                "sentinel"
             } else {
                 "standalone"
             }),

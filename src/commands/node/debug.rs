@@ -79,9 +79,10 @@ fn check_allowed(
 ) -> Result<(), CommandError> {
     let set = host.config_get(&[Bytes::from_static(option.as_bytes())]);
     let is_local = || {
-        ["127.", "[::1]"]
-            .iter()
-            .any(|local| session.addr.starts_with(local))
+        session.is_unix
+            || ["127.", "[::1]"]
+                .iter()
+                .any(|local| session.addr.starts_with(local))
     };
     match set.first().map(|(_, value)| value.as_str()) {
         Some("yes") => Ok(()),

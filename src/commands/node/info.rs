@@ -23,6 +23,9 @@ pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 pub const OWN_COMMIT: &str = env!("BUILT_FROM");
 
 pub(super) fn info(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    if session.is_sentinel {
+        return Ok(super::sentinel::info(&host.sentinel(session)));
+    }
     let asked: Vec<String> = call.args[1..]
         .iter()
         .map(|section| String::from_utf8_lossy(section).to_ascii_lowercase())

@@ -15,5 +15,6 @@ pub mod info;
 pub mod latency;
 pub mod memory;
 pub mod pubsub;
+pub mod sentinel;
 pub mod server;
 pub mod slowlog;

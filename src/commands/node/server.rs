@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::acl;
 use super::info::{self, OWN_VERSION, REDIS_VERSION};
-use super::{command, config, debug, follow, latency, memory, slowlog};
+use super::{command, config, debug, follow, latency, memory, sentinel, slowlog};
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{InScript, Mark};
@@ -102,6 +102,7 @@ pub static TABLE: &[Spec] = &[
         .doc("The former name of REPLICAOF.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE))
         .deprecated("5.0.0", "`REPLICAOF`"),
+    container("SENTINEL", "A container for commands of Sentinel clients.", "2.8.4", sentinel::TABLE),
     container("SLOWLOG", "A container for commands about commands that took long.", "2.2.12", slowlog::TABLE),
     Spec::new("SYNC", "", Group::Server, Handler::Session(follow::sync))
         .reach(Reach::AllDatabases)
@@ -189,7 +190,10 @@ fn monitor(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
     Ok(Reply::ok())
 }
 
-fn role(_: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn role(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    if session.is_sentinel {
+        return Ok(sentinel::role(host.sentinel(session)));
+    }
     let facts = host.facts().replication;
     let followers = facts.followers.iter().map(|follower| {
         let words = [

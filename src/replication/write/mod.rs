@@ -205,6 +205,22 @@ impl Coordinator {
         }
     }
 
+    /// Whether enough nodes are in reach to write some key of the first database.
+    pub fn reaches_a_write_quorum(&self) -> bool {
+        let (view, db) = (self.view.load(), crate::base::id::Db(0));
+        view.ring.partitions().iter().any(|partition| {
+            let region = Region { db, partition };
+            let need = self.quorums.write_all(db, view.ring.owner_count(region));
+            let slots = view.replica_slots(region);
+            need.is_met(slots.owners, |side| {
+                slots
+                    .iter()
+                    .filter(|it| it.counts(side, need.strict))
+                    .count()
+            })
+        })
+    }
+
     /// Writes as the sole owner, without a term or a fan-out.
     fn write_alone(&self, region: Region, task: &Task, command: WriteCommand) -> Started {
         let nobody = None::<fn(Delta, bool)>;

@@ -31,6 +31,8 @@ impl Server {
         }
         let from = if session.addr.is_empty() {
             "unknown"
+        } else if session.is_unix {
+            &format!("unix:{}", session.addr.trim_end_matches(":0"))
         } else {
             &session.addr
         };

@@ -1,0 +1,69 @@
+//! The rights of clients on `sentinel-port`. They are no user's, so no login there reaches a key.
+
+use std::sync::Arc;
+
+use super::user::User;
+use crate::base::id::Db;
+use crate::commands::core::credential::{PasswordHash, Rights};
+use crate::commands::core::denial::{Denial, DenialReason};
+use crate::commands::core::session::DEFAULT_USER;
+use crate::commands::{Call, Session};
+
+/// What they may call besides `SENTINEL`.
+const COMMANDS: &[&str] = &[
+    "auth",
+    "client|getname",
+    "client|id",
+    "client|setinfo",
+    "client|setname",
+    "hello",
+    "info",
+    "ping",
+    "psubscribe",
+    "punsubscribe",
+    "quit",
+    "role",
+    "subscribe",
+    "unsubscribe",
+];
+
+#[derive(Debug)]
+struct SentinelRights;
+
+impl Rights for SentinelRights {
+    fn check(&self, call: &Call, _: Db) -> Result<(), Denial> {
+        let name = call.spec.full_name();
+        if call.spec.container == "SENTINEL" || COMMANDS.contains(&name.as_str()) {
+            Ok(())
+        } else {
+            Err(Denial::of(DenialReason::Command, name.as_bytes()))
+        }
+    }
+
+    /// Their inboxes get nothing that is published.
+    fn has_channel(&self, _: &[u8], _: bool) -> bool {
+        true
+    }
+}
+
+impl Session {
+    /// Makes a new session one of `sentinel-port`, for good.
+    pub fn become_sentinel(&mut self, has_password: bool) {
+        self.is_sentinel = true;
+        self.authenticated = !has_password;
+        self.login.restricted = Some(Arc::new(SentinelRights));
+    }
+
+    /// Logs a session of `sentinel-port` in, if this is the password that is set, or none is.
+    pub fn log_in_as_sentinel(
+        &mut self,
+        user: &[u8],
+        given: &PasswordHash,
+        set: Option<PasswordHash>,
+    ) -> bool {
+        let accepted = User::unrestricted().with_password(set).has_password(given)
+            && user == DEFAULT_USER.as_bytes();
+        self.authenticated |= accepted;
+        accepted
+    }
+}

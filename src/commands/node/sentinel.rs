@@ -1,0 +1,237 @@
+//! `SENTINEL`: every node tells Sentinel clients which node to use. That one is the "master", and the others are its replicas.
+
+use bytes::Bytes;
+
+use super::info::{OWN_VERSION, REDIS_VERSION};
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, unknown_command};
+use crate::commands::core::facts::{SentinelFacts, SentinelNode};
+use crate::commands::core::host::Host;
+use crate::commands::core::session::Session;
+use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::help;
+use crate::resp::Reply;
+
+/// The subcommands.
+pub static TABLE: &[Spec] = &[
+    sub("CKQUORUM", "master-name", check_quorum).doc(
+        "Says whether this node can have keys written.",
+        "2.8.4",
+        "O(1)",
+    ),
+    sub("GET-MASTER-ADDR-BY-NAME", "master-name", address).doc(
+        "Returns the address of the node to use.",
+        "2.8.4",
+        "O(1)",
+    ),
+    help::spec("SENTINEL", Group::Server, "6.2.0"),
+    sub("MASTER", "master-name", master).doc("Describes the node to use.", "2.8.4", "O(1)"),
+    sub("MASTERS", "", masters).arity(2).doc(
+        "Describes the node to use, under each set name.",
+        "2.8.4",
+        "O(1)",
+    ),
+    sub("MYID", "", my_id)
+        .arity(2)
+        .doc("Returns the id of this node.", "6.2.0", "O(1)"),
+    sub("REPLICAS", "master-name", replicas).doc(
+        "Describes all nodes but the one to use.",
+        "5.0.0",
+        "O(N)",
+    ),
+    sub("SENTINELS", "master-name", sentinels).doc(
+        "Describes all nodes but this one.",
+        "2.8.4",
+        "O(N)",
+    ),
+    sub("SLAVES", "master-name", replicas).doc(
+        "The former name of SENTINEL REPLICAS.",
+        "2.8.0",
+        "O(N)",
+    ),
+];
+
+/// `LOADING` makes redis-py ask the next Sentinel; it would pass any other error on to the application.
+const NO_MASTER: &str =
+    "LOADING this node reaches too few others to name a master: ask another node";
+
+/// Unlike in Sentinel, these are not for administrators only: applications ask them as the user that they have.
+const fn sub(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &Session, &dyn Host) -> Answer,
+) -> Spec {
+    Spec::new(name, syntax, Group::Server, Handler::Node(run))
+        .of("SENTINEL")
+        .arity(3)
+        .flags(Flags::NOSCRIPT.and(Flags::STALE))
+        .categories(&["connection"])
+}
+
+fn master_of(facts: &SentinelFacts) -> Result<&SentinelNode, CommandError> {
+    facts
+        .nodes
+        .iter()
+        .find(|node| node.is_master)
+        .ok_or(NO_MASTER.into())
+}
+
+fn address(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = host.sentinel(session);
+    let master = master_of(&facts)?;
+    Ok(Reply::array(
+        [master.host.clone(), master.port.to_string()].map(Reply::bulk),
+    ))
+}
+
+fn check_quorum(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = host.sentinel(session);
+    let usable = facts.nodes.iter().filter(|node| node.is_up).count();
+    if master_of(&facts).is_err() {
+        return Err(format!(
+            "NOQUORUM {usable} usable Sentinels. Too few nodes are reachable to write"
+        )
+        .into());
+    }
+    let text =
+        format!("OK {usable} usable Sentinels. Quorum and failover authorization can be reached");
+    Ok(Reply::Simple(text.into()))
+}
+
+fn my_id(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let me = host
+        .sentinel(session)
+        .nodes
+        .into_iter()
+        .find(|node| node.is_myself);
+    Ok(me.map_or(Reply::Nil, |me| Reply::bulk(me.id)))
+}
+
+fn master(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    describe_master(&host.sentinel(session), call.arg(2).clone())
+}
+
+fn masters(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = host.sentinel(session);
+    // RedisInsight and StackExchange.Redis send this to every server, and take one that answers for a Sentinel.
+    if !facts.lists_names {
+        return Err(unknown_command(call.args));
+    }
+    let all = facts
+        .names
+        .iter()
+        .map(|name| describe_master(&facts, name.clone().into()));
+    all.collect::<Result<_, _>>().map(Reply::Array)
+}
+
+fn describe_master(facts: &SentinelFacts, name: Bytes) -> Answer {
+    let (node, count) = (master_of(facts)?, facts.nodes.len());
+    let more = [
+        ("role-reported", "master".into()),
+        ("down-after-milliseconds", facts.down_after_ms.to_string()),
+        // Nodes choose the master without an election, so there is nothing to number.
+        ("config-epoch", "0".into()),
+        ("num-slaves", (count - 1).to_string()),
+        ("num-other-sentinels", (count - 1).to_string()),
+        ("quorum", facts.write_quorum.min(count).to_string()),
+    ];
+    Ok(describe(node, name, node.port, "master", more))
+}
+
+fn replicas(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = host.sentinel(session);
+    let master = master_of(&facts)?;
+    Ok(Reply::array(
+        facts
+            .nodes
+            .iter()
+            .filter(|node| !node.is_master)
+            .map(|node| {
+                let more = [
+                    ("role-reported", "slave".into()),
+                    (
+                        "master-link-status",
+                        if node.is_up { "ok" } else { "err" }.into(),
+                    ),
+                    ("master-host", master.host.clone()),
+                    ("master-port", master.port.to_string()),
+                    ("slave-priority", "100".into()),
+                ];
+                describe(
+                    node,
+                    format!("{}:{}", node.host, node.port).into(),
+                    node.port,
+                    "slave",
+                    more,
+                )
+            }),
+    ))
+}
+
+fn sentinels(_: &Call, session: &Session, host: &dyn Host) -> Answer {
+    let facts = host.sentinel(session);
+    let others = facts.nodes.iter().filter(|node| !node.is_myself);
+    Ok(Reply::array(others.filter_map(|node| {
+        Some(describe(
+            node,
+            node.id.clone().into(),
+            node.sentinel_port?,
+            "sentinel",
+            [],
+        ))
+    })))
+}
+
+fn describe(
+    node: &SentinelNode,
+    name: Bytes,
+    port: u16,
+    role: &str,
+    more: impl IntoIterator<Item = (&'static str, String)>,
+) -> Reply {
+    let flags = if node.is_up {
+        role.into()
+    } else {
+        format!("s_down,{role},disconnected")
+    };
+    let common = [
+        ("ip", node.host.clone()),
+        ("port", port.to_string()),
+        ("runid", node.id.clone()),
+        ("flags", flags),
+    ];
+    let fields = common
+        .into_iter()
+        .chain(more)
+        .map(|(field, value)| (field, Reply::bulk(value)));
+    Reply::map([("name", Reply::Bulk(name))].into_iter().chain(fields))
+}
+
+/// `ROLE` on `sentinel-port`.
+pub(super) fn role(facts: SentinelFacts) -> Reply {
+    Reply::array([
+        Reply::bulk_static("sentinel"),
+        Reply::array(facts.names.into_iter().map(Reply::bulk)),
+    ])
+}
+
+/// `INFO` on `sentinel-port`, which tells nothing about the data.
+pub(super) fn info(facts: &SentinelFacts) -> Reply {
+    let mut lines = vec![
+        "# Server".into(),
+        format!("redis_version:{REDIS_VERSION}"),
+        format!("redynamo_version:{OWN_VERSION}"),
+        "redis_mode:sentinel\r\n\r\n# Sentinel".into(),
+        format!("sentinel_masters:{}", facts.names.len()),
+    ];
+    let state = master_of(facts).map_or("odown".into(), |node| {
+        format!("ok,address={}:{}", node.host, node.port)
+    });
+    let (count, others) = (facts.nodes.len(), facts.nodes.len().saturating_sub(1));
+    for (at, name) in facts.names.iter().enumerate() {
+        lines.push(format!(
+            "master{at}:name={name},status={state},slaves={others},sentinels={count}"
+        ));
+    }
+    Reply::text(lines.join("\r\n") + "\r\n")
+}

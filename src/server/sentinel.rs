@@ -1,0 +1,137 @@
+//! Which node Sentinel clients are sent to, and the events that tell them of another one.
+//!
+//! Any node would do, so there is no election. Each node names the live one that is first owner of most partitions, which saves
+//! most hops. Nodes with the same view name the same one, and the failure of a third node does not change it.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Server;
+use crate::base::id::NodeId;
+use crate::cluster::{ClusterView, Member};
+use crate::commands::Session;
+use crate::commands::core::facts::{SentinelFacts, SentinelNode};
+
+/// How often to check for another master.
+const LOOK: Duration = Duration::from_millis(100);
+
+impl Server {
+    /// The cluster as a Sentinel client sees it.
+    pub(super) fn sentinel_facts(&self, session: &Session) -> SentinelFacts {
+        let (config, node) = (self.settings.config(), self.node());
+        let view = node.coordinator.view.load();
+        let master = self.master(&view, session.tls).map(|member| member.id);
+        // Members do not announce their Sentinel port. It is taken to lie as far from their client port as here.
+        let own = config.sentinel_port.filter(|_| session.is_sentinel);
+        let offset = own.map(|own| i32::from(own) - i32::from(config.client_port()));
+        let nodes = view.nodes.values().filter_map(|standing| {
+            let member = standing.member.for_client(session.tls)?;
+            let shifted = |offset| u16::try_from(i32::from(standing.member.port) + offset).ok();
+            Some(SentinelNode {
+                id: format!("{:016x}{:024}", member.id.0, 0),
+                host: self.host_for(session, &member).to_owned(),
+                port: member.port,
+                sentinel_port: offset.map_or(Some(member.port), shifted),
+                is_up: standing.live,
+                is_master: master == Some(member.id),
+                is_myself: view.me == member.id,
+            })
+        });
+        SentinelFacts {
+            names: self.master_names(),
+            lists_names: session.is_sentinel || !config.sentinel_names.is_empty(),
+            nodes: nodes.collect(),
+            write_quorum: config.write_quorum.into(),
+            down_after_ms: config.failure_timeout.as_millis() as u64,
+        }
+    }
+
+    fn master_names(&self) -> Vec<String> {
+        match &self.settings.config().sentinel_names[..] {
+            [] => vec!["mymaster".into()],
+            names => names.to_vec(),
+        }
+    }
+
+    /// A node that is cut off names none, so that it does not draw clients away from those that serve.
+    fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
+        let led = |id: NodeId| {
+            let partitions = view.ring.partitions();
+            partitions
+                .iter()
+                .filter(|at| view.ring.owners(*at).first() == Some(&id))
+                .count()
+        };
+        let live = view.nodes.values().filter(|standing| standing.live);
+        let (member, _) = live
+            .filter_map(|standing| Some((standing.member.for_client(tls)?, standing.health)))
+            .max_by_key(|(member, health)| {
+                (
+                    health.ready,
+                    health.votes,
+                    led(member.id),
+                    Reverse(member.id),
+                )
+            })?;
+        self.node()
+            .coordinator
+            .reaches_a_write_quorum()
+            .then_some(member)
+    }
+
+    /// Tells subscribers whenever the master changes, for as long as the process runs.
+    pub async fn watch_master(self: Arc<Self>) {
+        let mut named = [(false, None::<Member>), (true, None)];
+        // A view that is held would keep a change of layout waiting.
+        let mut seen = std::sync::Weak::new();
+        loop {
+            let view = self.node().coordinator.view.load_full();
+            if !std::mem::replace(&mut seen, Arc::downgrade(&view)).ptr_eq(&seen) {
+                for (tls, former) in &mut named {
+                    if let Some(new) = self.master(&view, *tls)
+                        && let Some(old) = former.replace(new.clone())
+                        && old.id != new.id
+                    {
+                        self.announce_switch(&old, &new, *tls);
+                    }
+                }
+            }
+            drop(view);
+            sleep(LOOK).await;
+        }
+    }
+
+    fn announce_switch(&self, old: &Member, new: &Member, tls: bool) {
+        let at = |session: &Session, member: &Member| {
+            format!("{} {}", self.host_for(session, member), member.port)
+        };
+        for name in self.master_names() {
+            self.pubsub.send_sentinel_event("+switch-master", |to| {
+                (to.tls == tls).then(|| format!("{name} {} {}", at(to, old), at(to, new)))
+            });
+            // As after Sentinel's failover. node-redis follows this event, and not the other.
+            self.pubsub.send_sentinel_event("+slave", |to| {
+                let (old, new) = (at(to, old), at(to, new));
+                (to.tls == tls)
+                    .then(|| format!("slave {} {old} @ {name} {new}", old.replace(' ', ":")))
+            });
+        }
+    }
+
+    /// Without a cluster secret, members know each other by a loopback address, although clients may come from elsewhere.
+    fn host_for<'a>(&self, session: &'a Session, member: &'a Member) -> &'a str {
+        let is_loopback = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let is_out_of_reach = is_loopback(&member.host)
+            && !is_loopback(session.local_host())
+            && self.settings.config().announce_ip.is_none();
+        if member.host.is_empty() || is_out_of_reach {
+            session.local_host()
+        } else {
+            &member.host
+        }
+    }
+}
