@@ -21,6 +21,7 @@ mod addresses;
 mod assertions;
 mod campaign;
 mod catch_up;
+mod conflicts;
 mod counters;
 mod deposed;
 mod expiring;

@@ -87,8 +87,11 @@ impl Coordinator {
         let region = writing.region;
         let deposed = attempt.fan_out.deposed();
         let conflicts = attempt.fan_out.conflicts().to_vec();
-        // The takeover below waits for the rival's large writes, and the rival's would wait for this one.
-        attempt.fan_out.release_term();
+        // The takeover below waits for a rival's large writes, and the rival's would wait for this one. Without a rival, a
+        // successor is to go on waiting.
+        if deposed.is_some() || self.replica.terms().latest(region.partition) != attempt.term {
+            attempt.fan_out.release_term();
+        }
         if deposed.is_some() {
             metrics::DEPOSALS.increment();
             // Back off, so that two coordinators do not depose each other in lockstep.
