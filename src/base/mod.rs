@@ -18,4 +18,5 @@ pub mod rdb;
 pub mod rng;
 pub mod scratch;
 pub mod sha1;
+pub mod wire;
 pub mod wording;

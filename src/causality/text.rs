@@ -245,7 +245,7 @@ impl Text {
     }
 
     /// Appends the form and its content. What lives in memory alone cannot be read back.
-    pub(super) fn put(&self, out: &mut impl BufMut) {
+    pub fn put(&self, out: &mut impl BufMut) {
         match self.large() {
             None => {
                 out.put_u8(WHOLE);
@@ -268,7 +268,7 @@ impl Text {
     }
 
     /// Reads what [`Text::put`] wrote.
-    pub(super) fn decode(reader: &mut Reader) -> Decoded<Text> {
+    pub fn decode(reader: &mut Reader) -> Decoded<Text> {
         match reader.u8()? {
             PAGED => Ok(LargeText::Paged(Paged::read(reader)?).into()),
             PATCH => Ok(LargeText::Patch(Patch::read(reader)?).into()),

@@ -25,7 +25,8 @@ const UNDECIDED: u8 = 2;
 
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
-pub const FEATURES: u64 = REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG;
+pub const FEATURES: u64 =
+    REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG | STEPS;
 
 /// The node reads the outcome of a forwarded command beside its reply ([`crate::peer::Response::Finished`]).
 pub const OUTCOMES: u64 = 1 << 13;
@@ -38,6 +39,12 @@ pub const CLEAR_DOTS: u64 = 1 << 15;
 
 /// The node answers [`crate::peer::Request::BackupCatalog`].
 pub const BACKUP_CATALOG: u64 = 1 << 17;
+
+/// The node answers [`crate::peer::Request::Step`].
+pub const STEPS: u64 = 1 << 18;
+
+/// Not among [`FEATURES`]: the node is set to `spread-coordinators`.
+pub const SPREADS_COORDINATORS: u64 = 1 << 19;
 
 /// The bits of 0.2.0, the oldest version that may be a peer. It checks them one by one, so they stay announced. Here only
 /// the handshake checks them: a member's stored record lacks some until that member has started on a later version.

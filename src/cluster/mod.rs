@@ -6,6 +6,7 @@
 
 pub mod change;
 pub mod detector;
+mod groups;
 pub mod layouts;
 pub mod member;
 pub mod outlook;
@@ -17,7 +18,7 @@ pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub use member::{
     BACKUP_CATALOG, CLEAR_DOTS, Digest, FEATURES, IDENTITY, Member, MemberState, Membership,
-    OUTCOMES, is_supported,
+    OUTCOMES, SPREADS_COORDINATORS, STEPS, is_supported,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

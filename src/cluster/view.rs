@@ -6,6 +6,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::detector::Health;
+use super::groups::{Succession, groups};
 use super::layouts::InForce;
 use super::member::Member;
 use super::slots::SlotMap;
@@ -147,6 +148,8 @@ pub struct OwnershipEpoch {
     pending_owners: BTreeMap<Partition, Vec<NodeId>>,
     /// The change that is on its way.
     change: Option<u128>,
+    /// See [`ClusterView::group`].
+    groups: Vec<Partition>,
 }
 
 impl OwnershipEpoch {
@@ -158,6 +161,7 @@ impl OwnershipEpoch {
             .cloned();
         let ring = ring.unwrap_or_else(|| Arc::new(Ring::new(force.layout)));
         OwnershipEpoch {
+            groups: groups(&ring, &force.pending_owners),
             ring,
             pending_owners: force.pending_owners,
             change: force.change,
@@ -187,12 +191,16 @@ pub struct ClusterView {
     /// By partition: up to which N this node is the only owner, and has the only replica slot.
     sole: Vec<u8>,
     is_sole_everywhere: bool,
+    has_steps: bool,
+    /// Whether all members of the layout count in quorums.
+    is_whole: bool,
 }
 
 impl ClusterView {
     /// The view of `me`, given everyone's standing.
     pub fn new(me: NodeId, epoch: Arc<OwnershipEpoch>, nodes: BTreeMap<NodeId, Standing>) -> Self {
         let ring = epoch.ring.clone();
+        let succession = Succession::new(&ring, &nodes);
         let coordinators = ring.partitions().iter().map(|partition| {
             let live = |id: NodeId| {
                 nodes
@@ -209,7 +217,7 @@ impl ClusterView {
             let ready =
                 |id: NodeId| live(id).is_some_and(|health| health.ready) || is_vouched_for(id);
             let votes = |id: NodeId| live(id).is_some_and(|health| health.votes);
-            let owners = ring.owners(partition);
+            let owners = &succession.of(ring.owners(partition));
             let stand_ins = ring.stand_ins(partition);
             let first = |list: &[NodeId], fits: &dyn Fn(NodeId) -> bool| {
                 list.iter().copied().find(|id| fits(*id))
@@ -236,12 +244,20 @@ impl ClusterView {
             nodes,
             sole: Vec::new(),
             is_sole_everywhere: false,
+            has_steps: false,
+            is_whole: false,
             slots,
         };
         let partitions = view.ring.partitions();
         let sole: Vec<u8> = partitions.iter().map(|at| view.sole_up_to(at)).collect();
+        let is_sole_everywhere = view.is_alone() && sole.iter().all(|most| *most == u8::MAX);
+        let counts = |node: &NodeId| view.counts(*node);
         ClusterView {
-            is_sole_everywhere: view.is_alone() && sole.iter().all(|most| *most == u8::MAX),
+            is_sole_everywhere,
+            has_steps: !is_sole_everywhere
+                && view.nodes.keys().all(|node| view.can(*node, super::STEPS)),
+            is_whole: !view.epoch.is_changing()
+                && view.ring.preference(Partition(0)).iter().all(counts),
             sole,
             ..view
         }
@@ -497,6 +513,70 @@ impl ClusterView {
     /// Whether `node` answers, as far as this node knows.
     pub fn is_live(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|standing| standing.live)
+    }
+
+    /// Whether writes are [steps](crate::replication::step): there are other members, and none is of 0.2.0.
+    pub fn has_steps(&self) -> bool {
+        self.has_steps
+    }
+
+    /// The owners of a region, in the order in which they become its coordinator.
+    pub fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
+        Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region))
+    }
+
+    /// How many partitions a node coordinates while all are ready.
+    pub fn led_by(&self, node: NodeId) -> usize {
+        let succession = Succession::new(&self.ring, &self.nodes);
+        let leads = |at: &Partition| succession.of(self.ring.owners(*at)).first() == Some(&node);
+        self.ring.partitions().iter().filter(leads).count()
+    }
+
+    /// The first partition with the same owners as this one.
+    pub fn group(&self, partition: Partition) -> Partition {
+        self.epoch
+            .groups
+            .get(usize::from(partition.0))
+            .copied()
+            .unwrap_or(partition)
+    }
+
+    /// A value that is equal only for regions with the same owners.
+    pub fn owner_set(&self, region: Region) -> (Partition, usize) {
+        (self.group(region.partition), self.ring.owner_count(region))
+    }
+
+    /// Whether some nodes are more than half of a region's owners, and of its pending owners.
+    pub fn is_majority(&self, region: Region, is_among: impl Fn(NodeId) -> bool) -> bool {
+        let is_met = |owners: &[NodeId]| {
+            owners.iter().filter(|it| is_among(**it)).count() > owners.len() / 2
+        };
+        let pending = self.pending_owners(region);
+        is_met(self.ring.owners_of(region)) && (pending.is_empty() || is_met(pending))
+    }
+
+    /// Whether the owners that are live and count are a majority.
+    #[inline]
+    pub fn has_majority(&self, region: Region) -> bool {
+        self.is_whole || self.is_majority(region, |node| self.counts(node))
+    }
+
+    /// Like [`ClusterView::has_majority`], including the owners that only another node reaches.
+    pub fn reaches_majority(&self, region: Region) -> bool {
+        self.is_whole
+            || self.is_majority(region, |node| {
+                self.counts(node) || self.way_to(node) != node
+            })
+    }
+
+    /// Whether this node reaches a member, directly or through another.
+    pub fn reaches(&self, node: NodeId) -> bool {
+        node == self.me || self.is_live(self.way_to(node))
+    }
+
+    /// Whether other nodes than its owners could take writes for a region.
+    pub fn has_stand_ins(&self, region: Region) -> bool {
+        !self.ring.stand_ins_of(region).is_empty() || self.is_changing(region.partition)
     }
 
     /// Whether this node is the whole cluster, and the layout says so too.

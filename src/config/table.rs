@@ -362,6 +362,10 @@ const QUORUMS: &[Directive] = &[
         "Zones in which nodes must have a write before it is acknowledged, if a client asks for no other number; no more than \
          the key's own nodes stand in.",
     ),
+    ours("spread-coordinators", SettingKind::Bool, "no", Fixed).doc(
+        "Spreads the coordinators of partitions with the same owners over those owners: single keys use all machines, and \
+         transactions and scripts over several slots take longer. It holds for the cluster if one node has it, or a cluster-port.",
+    ),
     ours("read-leases", SettingKind::Bool, "yes", Live).doc(
         "A coordinator answers reads by itself while other nodes promise it to accept no other. When it fails, writes wait for up to \
          250 ms, or a quarter of peer-timeout-ms if that is less.",

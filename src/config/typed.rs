@@ -95,6 +95,8 @@ pub struct Config {
     pub write_zones: u8,
     /// Whether read leases are given and used.
     pub read_leases: bool,
+    /// Whether the first owner of each partition coordinates it.
+    pub spread_coordinators: bool,
     /// Databases with quorums of their own: database, R, W; in order of the databases.
     pub database_quorums: Vec<(u8, u8, u8)>,
     /// Databases in which only owners count, and no stand-ins.
@@ -270,6 +272,7 @@ impl Config {
             read_quorum: values.number("read-quorum")?,
             write_quorum: values.number("write-quorum")?,
             write_zones: values.number("write-zones")?,
+            spread_coordinators: values.yes("spread-coordinators"),
             read_leases: values.yes("read-leases"),
             database_quorums: database_quorums(values),
             strict_databases: strict_databases(values),

@@ -269,6 +269,12 @@ counts! {
     LEASED_READS = "redynamo_leased_reads_total", "Quorum reads that their coordinator answered under leases, without asking a replica.";
     STREAM_BATCHES = "redynamo_stream_batches_total", "Batches of changes that replicas acknowledged.";
     STREAM_CHANGES = "redynamo_stream_changes_total", "Changes in the batches that replicas acknowledged.";
+    LOCAL_STEPS = "redynamo_local_steps_total", "Commands, transactions and scripts that locked keys of this coordinator only.";
+    SPANNING_STEPS = "redynamo_spanning_steps_total", "Commands, transactions and scripts that this node ran across coordinators.";
+    STEP_WAITS = "redynamo_step_waits_total", "Times that a step across coordinators, or a command with its own quorum, waited for locks here.";
+    STEP_RESTARTS = "redynamo_step_restarts_total", "Steps that started over because a key was locked or a coordinator changed.";
+    TAKEOVERS = "redynamo_takeovers_total", "Takeovers that this node began, each of one database in partitions with the same owners.";
+    RESENT_COMMANDS = "redynamo_resent_commands_total", "Forwarded writes that were sent again because their coordinator failed before they committed.";
     HEDGED_READS = "redynamo_hedged_reads_total", "Replicas asked in addition because another took long.";
     HEDGES_WON = "redynamo_hedges_won_total", "Replicas asked in addition that answered while the slow one had not.";
     READ_QUORUM_FAILURES = "redynamo_read_quorum_failures_total", "Reads refused because too few replicas answered.";

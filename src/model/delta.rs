@@ -91,10 +91,11 @@ impl Delta {
             .is_some_and(|first| dot.actor == first.actor && dot.counter >= first.counter)
     }
 
-    /// The dot that stands for its clear in clocks, so that `WAIT` can ask who has it. No version has that dot. A node of
+    /// The dot that stands in clocks for its clear, or for a part without rows, so that `WAIT` can ask who has it. No version has that dot. A node of
     /// 0.2.0 ignores it, and gains it with the next join of clocks.
     pub fn dot_of_clear(&self) -> Option<Dot> {
-        self.clear.as_ref().and(self.first)
+        self.first
+            .filter(|_| self.clear.is_some() || self.rows.is_empty())
     }
 
     /// True when it changes nothing.

@@ -9,6 +9,7 @@ pub mod delta;
 pub mod dirty;
 pub mod draft;
 pub mod image;
+pub mod intent;
 pub mod key_set;
 pub mod look;
 pub mod name;

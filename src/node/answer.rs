@@ -24,10 +24,12 @@ use crate::commands::acl::UserRecord;
 use crate::commands::core::session::Quorum;
 use crate::commands::dynamo::operate::names_backup;
 use crate::env::blocking;
+use crate::peer::StepOptions;
 use crate::peer::{FeedStep, IdempotencyId, Leased, PeerRefusal, Request, Response};
 use crate::replica::{Described, rows_said};
 use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
+use crate::replication::step::StepState;
 use crate::replication::trace::{Trace, fold};
 use crate::replication::{Finished, Started, Task};
 use crate::storage::Ticket;
@@ -117,12 +119,18 @@ impl Node {
                 args,
                 idempotency_id,
                 until_ms,
+                step,
             } => {
-                let answer =
-                    self.execute(from, (db, args), quorum, (hops, idempotency_id, until_ms));
+                let answer = self.execute(
+                    from,
+                    (db, args),
+                    (quorum, step),
+                    (hops, idempotency_id, until_ms),
+                );
                 self.answer_late(answer)
             }
             Request::Apply { .. } | Request::Keep { .. } => self.receive(from, request),
+            Request::Step(request) => super::intents::answer(self, from, *request),
             Request::Changes(batch) => self.receive_batch(from, &batch),
             Request::Delayed(number) => self.answer_delayed(number),
             Request::Lent { loan, region, keys } => self.answer_lent(from, (loan, region, keys)),
@@ -370,7 +378,7 @@ impl Node {
         self: &Arc<Self>,
         from: NodeId,
         (db, args): (Db, Vec<Bytes>),
-        quorum: Quorum,
+        (quorum, step): (Quorum, StepOptions),
         (hops, idempotency_id, until_ms): (u8, Option<IdempotencyId>, Option<u64>),
     ) -> Answer {
         let name = args.first().map(|name| &name[..]).unwrap_or_default();
@@ -383,6 +391,7 @@ impl Node {
         let args = args.into_iter().collect();
         let task = Task {
             hops: hops.max(1),
+            step: StepState::of(step),
             idempotency_id,
             until_ms,
             ..Task::new(spec, args, db, quorum)

@@ -129,7 +129,7 @@ impl Node {
         }
     }
 
-    fn may_apply_at_once(&self, change: &Request) -> bool {
+    pub(super) fn may_apply_at_once(&self, change: &Request) -> bool {
         let Request::Apply { delta, .. } = change else {
             return false;
         };

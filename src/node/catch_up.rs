@@ -32,6 +32,7 @@ use crate::replication::GrantedTerm;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::repair::sync::SyncError;
 use crate::replication::repair::throttle::Work;
+use crate::replication::step::takeover;
 
 /// The polling interval when there is no notification.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -231,6 +232,12 @@ impl CatchUp {
                     needed.contains(partition) || !recollection.has_heard(peer, *partition)
                 });
                 if partitions.is_empty() || away.contains(&peer) {
+                    continue;
+                }
+                if !self.trusts_itself()
+                    && !takeover::inherit(&self.core.coordinator, peer, &partitions).await
+                {
+                    away.insert(peer);
                     continue;
                 }
                 let pulled = self

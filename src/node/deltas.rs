@@ -151,7 +151,7 @@ impl Node {
     }
 
     /// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away.
-    fn apply_delta(&self, request: &Request, now_ms: u64) -> Result<Unanswered, Fault> {
+    pub(super) fn apply_delta(&self, request: &Request, now_ms: u64) -> Result<Unanswered, Fault> {
         let applied = match request {
             Request::Apply {
                 delta, conditional, ..

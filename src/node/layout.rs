@@ -18,6 +18,7 @@ use crate::cluster::{Member, MemberState, Membership, Placement, ProposalError, 
 use crate::metrics;
 use crate::replication::repair::sync::{Brought, Pulled};
 use crate::replication::repair::throttle::Work;
+use crate::replication::step::takeover;
 use crate::ring::Layout;
 
 /// The polling interval when there is no notification.
@@ -405,11 +406,13 @@ impl LayoutChanges {
         all
     }
 
-    /// Pulls the rows of partitions from an owner, and the terms that it has granted.
+    /// Pulls the intents and rows of partitions from an owner, and the terms that it has granted.
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> Pulled {
         let coordinator = &self.core.coordinator;
         let syncs = &coordinator.syncs;
+        let has_intents = takeover::inherit(coordinator, owner, partitions).await;
         let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
+        pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
             pulled.votes = coordinator.terms.learn_from(owner, partitions).await == Some(true);
         }

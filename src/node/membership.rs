@@ -455,6 +455,7 @@ impl Members {
             .keys()
             .any(|id| serves(&old, id) && !serves(&view, id));
         self.revoke_authority(&old, &view);
+        self.core.coordinator.steps.follow(&old, &view);
         self.core.coordinator.leases.follow(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.core.coordinator.swap(view);

@@ -13,6 +13,7 @@ mod describe;
 mod former_addresses;
 mod gossip;
 mod handoff;
+mod intents;
 mod layout;
 mod lines;
 mod loops;
@@ -127,6 +128,7 @@ pub struct Node {
     pub chores: Arc<Chores>,
     missed_updates: MissedUpdates,
     delayed: DelayedAnswers,
+    concluding: intents::Concluding,
     described_by: OnceLock<Weak<dyn Describes>>,
 }
 
@@ -208,6 +210,7 @@ impl Node {
             chores: Chores::new(&core),
             missed_updates: MissedUpdates::new(),
             delayed: DelayedAnswers::default(),
+            concluding: Default::default(),
             described_by: OnceLock::new(),
             core,
             liveness,
@@ -237,6 +240,7 @@ impl Node {
         self.spawn(self.chores.clone().progress_loop());
         self.spawn(self.chores.clone().queues_loop());
         self.spawn(self.chores.clone().siblings_loop());
+        self.spawn(intents::settle_loop(self.clone()));
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {

@@ -26,8 +26,10 @@ use super::parts::{
 use super::question::{RowQuestion, put_question, put_row_answer, read_row_answer};
 use super::refusal::PeerRefusal;
 use super::scripts::{put_failover_log, put_notice, read_failover_log, read_notice};
+use super::step_messages::StepOptions;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
 use crate::base::id::{Db, NodeId, Partition, Region};
+use crate::base::wire::Wire;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::causality::text::Loan;
 use crate::causality::{Clock, Dot};
@@ -242,6 +244,10 @@ impl Request {
                 put_all(out, records, |out, record| out.put_slice(&record.encode()));
                 put_option(out, digest.as_ref(), |out, digest| out.put_u128(*digest));
             }
+            Request::Step(request) => {
+                out.put_u8(61);
+                request.encode(out);
+            }
             Request::Describe => out.put_u8(39),
             Request::Await(awaited) => {
                 out.put_u8(34);
@@ -300,8 +306,15 @@ impl Request {
                 leases: read_last(reader, |it| read_all(it, read_claim))?.unwrap_or_default(),
             },
             2 => Request::Members(Membership::read(reader)?),
-            number @ (3 | 43) => Request::Execute {
-                until_ms: (number == 43).then(|| reader.u64()).transpose()?,
+            number @ (3 | 43 | 62 | 63) => Request::Execute {
+                step: if number >= 62 {
+                    Wire::decode(reader)?
+                } else {
+                    StepOptions::default()
+                },
+                until_ms: matches!(number, 43 | 63)
+                    .then(|| reader.u64())
+                    .transpose()?,
                 hops: reader.u8()?,
                 db: Db(reader.u8()?),
                 quorum: read_quorum(reader)?,
@@ -400,6 +413,7 @@ impl Request {
             }
             52 => Request::Progress(read_all(reader, read_region)?),
             53 => Request::Writing(read_all(reader, |reader| reader.u16().map(Partition))?),
+            61 => Request::Step(Box::new(Wire::decode(reader)?)),
             39 => Request::Describe,
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),
@@ -435,11 +449,17 @@ pub(super) fn put_execute(
         args,
         idempotency_id,
         until_ms,
+        step,
     } = request
     else {
         return;
     };
-    out.put_u8(if until_ms.is_some() { 43 } else { 3 });
+    if *step == StepOptions::default() {
+        out.put_u8(if until_ms.is_some() { 43 } else { 3 });
+    } else {
+        out.put_u8(if until_ms.is_some() { 63 } else { 62 });
+        step.encode(out);
+    }
     until_ms.iter().for_each(|until_ms| out.put_u64(*until_ms));
     out.put_u8(*hops);
     out.put_u8(db.0);
@@ -485,6 +505,7 @@ mod tests {
                 };
                 let mut wire = BytesMut::new();
                 Request::Execute {
+                    step: StepOptions::default(),
                     hops: 2,
                     db: Db(3),
                     quorum,

@@ -58,6 +58,7 @@ mod tests {
         });
         let args = vec![Bytes::from("GET")];
         let execute = Request::Execute {
+            step: Default::default(),
             hops: 1,
             db: Db(0),
             quorum: Quorum::default(),

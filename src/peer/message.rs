@@ -12,6 +12,7 @@ use super::idempotency::IdempotencyId;
 use super::question::RowQuestion;
 use super::refusal::PeerRefusal;
 use super::scripts::FailoverUpdate;
+use super::step_messages::{StepOptions, StepRequest, StepResponse};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
 use crate::causality::cell::RowAnswer;
@@ -61,7 +62,11 @@ pub enum Request {
         idempotency_id: Option<IdempotencyId>,
         /// Until when it may be begun, as your clock shows it.
         until_ms: Option<u64>,
+        /// The default, unless all members have [steps](crate::cluster::STEPS).
+        step: StepOptions,
     },
+    /// A request about steps.
+    Step(Box<StepRequest>),
     /// Have you heard of this idempotent write, and what was the reply?
     IdempotencyId(u64),
     /// About a script that one of us finishes if the other ends in the middle of it.
@@ -302,6 +307,8 @@ pub enum Response {
     },
     /// A large answer: fetch its encoding from me.
     Lent(Loan),
+    /// The answer to a request about steps.
+    Step(Box<StepResponse>),
     /// Bytes of a loan.
     Bytes(Bytes),
     /// Done, and stored.

@@ -21,6 +21,7 @@ mod parts;
 mod question;
 mod refusal;
 mod scripts;
+mod step_messages;
 mod weight;
 
 pub use awaited::Awaited;
@@ -32,3 +33,6 @@ pub use objection::Objection;
 pub use question::RowQuestion;
 pub use refusal::PeerRefusal;
 pub use scripts::{FailoverLog, FailoverUpdate};
+pub use step_messages::{
+    Action, Attempt, Found, Gathered, PartState, Query, StepOptions, StepRequest, StepResponse,
+};

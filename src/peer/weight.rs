@@ -97,6 +97,7 @@ impl Response {
     pub fn weight(&self) -> usize {
         match self {
             Response::Reply { reply, .. } | Response::Finished { reply, .. } => reply.weight(),
+            Response::Step(response) => response.weight(),
             Response::Part { items, .. } => items.len(),
             Response::Row(answer) => answer
                 .change

@@ -117,7 +117,7 @@ impl IntakeGate {
 
     /// Refuses a change that needs `least`.
     #[inline]
-    pub(super) fn check_takes(&self, least: Intake) -> Result<(), Fault> {
+    pub fn check_takes(&self, least: Intake) -> Result<(), Fault> {
         self.check_sound()?;
         match self.limit() {
             Some(held) if held.0 > least => Err(Fault::NoWrites(held.1.clone())),

@@ -26,6 +26,7 @@ mod doubt;
 mod hints;
 mod identity;
 mod intake;
+mod intent_log;
 mod long_work;
 mod mending;
 mod new_siblings;
@@ -69,6 +70,7 @@ use self::hints::NewHint;
 pub use self::hints::{Hint, HintStats, Hints};
 pub use self::identity::{Identity, LAST_KEY};
 pub use self::intake::{Intake, IntakeGate};
+pub use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 pub use self::long_work::{LongWork, ROW_BYTES};
 pub use self::mending::LargeRows;
 pub use self::new_siblings::NewSiblings;
@@ -121,7 +123,8 @@ pub struct Replica {
     intake: Arc<IntakeGate>,
     policy: PolicySwitch,
     stamps: Stamps,
-    terms: TermTable,
+    terms: Arc<TermTable>,
+    intents: IntentLog,
     hints: Hints,
     pins: Pins,
     taps: Taps,
@@ -187,6 +190,11 @@ impl Replica {
     /// The latest known term of each partition.
     pub fn terms(&self) -> &TermTable {
         &self.terms
+    }
+
+    /// The accepted intents and fences.
+    pub fn intents(&self) -> &IntentLog {
+        &self.intents
     }
 
     /// The hints kept for unreachable owners.
@@ -283,6 +291,16 @@ impl Replica {
     /// Sets how many stream entries an approximate trim removes at a time.
     pub fn set_stream_block(&self, entries: u64) {
         self.row_cache.set_stream_block(entries);
+    }
+
+    /// See [`Replica::set_stream_block`].
+    pub fn stream_block(&self) -> u64 {
+        self.row_cache.stream_block()
+    }
+
+    /// See [`Replica::set_compact_limits`].
+    pub fn compact_limits(&self) -> CompactLimits {
+        self.row_cache.compact_limits()
     }
 
     /// Sets up to which sizes collections count as compact.

@@ -108,7 +108,14 @@ impl Replica {
             options.text_sizes,
             first_id,
         );
+        let pages = Arc::new(pages);
+        let terms = Arc::new(TermTable::open(
+            &*store,
+            options.partitions,
+            intake.clone(),
+        )?);
         let replica = Replica {
+            intents: super::IntentLog::open(&*store, terms.clone(), pages.clone(), intake.clone())?,
             partitions: options.partitions,
             sealer: options.sealer,
             hash_seed: options.hash_seed,
@@ -120,11 +127,11 @@ impl Replica {
             ),
             long_work,
             arrivals: super::Arrivals::new(),
-            pages: Arc::new(pages),
+            pages,
             row_cache: RowCache::new(options.cache_bytes, committer.clone(), options.hash_seed),
             policy: PolicySwitch::new(identity.clone(), committer.clone()),
             stamps: Stamps::new(options.max_skew_ms),
-            terms: TermTable::open(&*store, options.partitions, intake.clone())?,
+            terms,
             hints: Hints::open(store.clone(), options.partitions, intake.clone())?,
             pins: Default::default(),
             taps: Default::default(),
@@ -137,6 +144,10 @@ impl Replica {
             store,
         };
         replica.load_clocks()?;
+        for part in replica.intents.all().iter().flat_map(|it| it.parts()) {
+            replica.must_know(part.region)?;
+            replica.close_shares(part.region);
+        }
         replica.scan_rows()?;
         replica.pages.find_garbage()?;
         Ok(replica)

@@ -10,7 +10,9 @@
 //! so it ends. A long step of a few regions gets a [reservation](super::reservation) in each, as a long command does in one.
 
 mod held;
+mod proposed;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::held::HeldRegions;
@@ -21,6 +23,7 @@ use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
 use crate::causality::Dot;
 use crate::model::draft::RegionChanges;
+use crate::model::intent::KeyId;
 use crate::model::{Changed, Draft, DraftContext, Fault, KeySet, View};
 use crate::storage::Ticket;
 
@@ -60,7 +63,7 @@ impl Replica {
         mut read: impl FnMut(&mut View) -> Result<T, E>,
     ) -> Result<T, E> {
         let (region, now) = (first_region(scope.db), scope.now);
-        self.holding(scope, |held| {
+        self.holding(scope, None, |held| {
             self.look_at_rows(held, region, now(), &mut read)
         })
     }
@@ -73,25 +76,9 @@ impl Replica {
         mut change: impl FnMut(&mut Draft) -> Result<T, E>,
     ) -> Result<(T, Option<StepCommit>), E> {
         let (db, databases, now) = (scope.db, scope.databases, scope.now);
-        self.holding(scope, |held| {
+        self.holding(scope, None, |held| {
             loop {
-                // Dots come from the regions that the draft enters.
-                let context = DraftContext {
-                    region: first_region(db),
-                    partitions: self.partitions,
-                    moment: self.stamps.tick(now()),
-                    actor: self.actor(),
-                    counter: 0,
-                    forgot: 0,
-                };
-                let mut draft = Draft::new(held, &self.sealer, context).in_any_region(databases);
-                let answer = change(&mut draft);
-                let unissued = draft.names_unissued();
-                let changes = draft.finish_regions();
-                if let Some(state) = held.states.values().next() {
-                    self.identity.refuse_unissued(state, || unissued)?;
-                }
-                let answer = answer?;
+                let (answer, changes) = self.evaluate(held, (db, databases, now()), &mut change)?;
                 if changes.is_empty() {
                     return Ok((answer, None));
                 }
@@ -103,10 +90,37 @@ impl Replica {
         })
     }
 
+    /// Runs `change` over a draft that begins in `db`, and returns what it has changed.
+    fn evaluate<T, E: From<Fault>>(
+        &self,
+        held: &mut HeldRegions,
+        (db, databases, now): (Db, u16, u64),
+        change: &mut impl FnMut(&mut Draft) -> Result<T, E>,
+    ) -> Result<(T, BTreeMap<Region, RegionChanges>), E> {
+        // Dots come from the regions that the draft enters.
+        let context = DraftContext {
+            region: first_region(db),
+            partitions: self.partitions,
+            moment: self.stamps.tick(now),
+            actor: self.actor(),
+            counter: 0,
+            forgot: 0,
+        };
+        let mut draft = Draft::new(held, &self.sealer, context).in_any_region(databases);
+        let answer = change(&mut draft);
+        let unissued = draft.names_unissued();
+        let changes = draft.finish_regions();
+        if let Some(state) = held.states.values().next() {
+            self.identity.refuse_unissued(state, || unissued)?;
+        }
+        Ok((answer?, changes))
+    }
+
     /// Does `work` while it holds all regions that it uses. Work that was stopped must change nothing.
     fn holding<T, E: From<Fault>>(
         &self,
         scope: StepScope,
+        used: Option<&RefCell<Vec<KeyId>>>,
         mut work: impl FnMut(&mut HeldRegions) -> Result<T, E>,
     ) -> Result<T, E> {
         let (mut regions, mut demand, mut surprises) = (scope.regions, scope.demand, 0);
@@ -114,7 +128,7 @@ impl Replica {
             if regions.len() > MOST_RESERVED {
                 demand.length = Length::Any;
             }
-            let mut held = HeldRegions::new(self, demand);
+            let mut held = HeldRegions::new(self, demand, used);
             let locked = regions.iter().try_for_each(|region| held.hold(*region));
             let done = locked.map_err(E::from).and_then(|()| work(&mut held));
             let (stopped, contended) = (held.stopped(), held.contended);

@@ -104,7 +104,7 @@ impl Coordinator {
                 hops: MAX_HOPS,
                 ..task.clone()
             };
-            let finished = self.clone().send(region, task, Some(peer)).await;
+            let finished = self.send(region, &task, Some(peer)).await;
             if !is_unserved(&finished) {
                 return Some(finished);
             }

@@ -5,10 +5,12 @@ use std::fmt::Display;
 use super::wrote::Wrote;
 use crate::base::headroom::NoHeadroom;
 use crate::base::id::NodeId;
+use crate::cluster::STEPS;
 use crate::cluster::{ClusterView, OUTCOMES};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::{Answer, CommandError};
 use crate::peer::Response;
+use crate::peer::StepResponse;
 use crate::resp::Reply;
 
 /// The result of a command.
@@ -85,9 +87,15 @@ impl Finished {
             wrote,
             outcome,
         } = self;
-        // A forwarded command writes to one region.
+        if wrote.all().len() > 1 && outcome == CommandOutcome::Done && view.can(peer, STEPS) {
+            return Response::Step(Box::new(StepResponse::Wrote {
+                reply,
+                dots: wrote.all().to_vec(),
+            }));
+        }
         let wrote = wrote.last();
-        if view.can(peer, OUTCOMES) {
+        // The sender of an attempt reads outcomes, even if it is no longer a member.
+        if view.can(peer, OUTCOMES) || outcome == CommandOutcome::NotDone(Obstacle::OtherTerm) {
             Response::Finished {
                 reply,
                 wrote,
@@ -111,6 +119,12 @@ impl Finished {
                 outcome,
             } => (unfold(reply), wrote, Some(outcome)),
             Response::Reply { reply, wrote } => (unfold(reply), wrote, None),
+            Response::Step(step) => {
+                let StepResponse::Wrote { reply, dots } = *step else {
+                    return None;
+                };
+                return Some(Finished::done(unfold(reply), dots));
+            }
             _ => return None,
         };
         Some(Finished {

@@ -3,13 +3,11 @@
 //! repairs each replica that was behind.
 //!
 //! ```text
-//! start ─▶ one region? ─▶ coordinator here? ─▶ read: ask R−1 owners, merge, evaluate, repair
-//!   │          │                │              write: evaluate, tell N−1 owners, answer at W
-//!   │          └─ several: split or gather     └─ elsewhere: forward as it came
+//! start ─▶ coordinator of the first key here? ─▶ a majority of owners: a step, see `step`
+//!             │                               └▶ unfenced read: ask R−1 owners, merge, evaluate, repair
+//!             │                                  unfenced write: evaluate, tell N−1 owners, answer at W
+//!             └─ elsewhere: forward as it came
 //! ```
-//!
-//! Everything up to telling the peers happens before [`Coordinator::start`] returns whenever this node may evaluate at
-//! once, so commands of one connection take effect in their order without waiting for each other.
 //!
 //! Async over [`Env`](crate::env::Env). Deliberately absent: sockets, RESP bytes, clocks of its
 //! own, and failure detection (a [`ClusterView`] says so).
@@ -39,6 +37,7 @@ mod report;
 mod route;
 pub mod scripts;
 mod shared;
+pub mod step;
 pub mod trace;
 pub mod transfer;
 pub mod turnstile;
@@ -113,6 +112,8 @@ pub struct Task {
     pub until_ms: Option<u64>,
     /// Its client's next command on the key is not to wait for its reply: see [`Started::Replicating`].
     pub is_followed: bool,
+    /// How it runs as a step of a cluster.
+    pub step: Option<Box<step::StepState>>,
 }
 
 impl Task {
@@ -127,6 +128,7 @@ impl Task {
             idempotency_id: None,
             until_ms: None,
             is_followed: false,
+            step: None,
         }
     }
 
@@ -150,7 +152,7 @@ pub enum Started {
     Committed(Finished, Ticket),
     /// The command waits for other nodes.
     Later(BoxFuture<'static, Finished>),
-    /// A write that [is followed](Task::is_followed) has taken effect here, and will not be evaluated again. It waits for
+    /// A command that [is followed](Task::is_followed) has its place before all later commands on its key. It waits for
     /// its replicas.
     Replicating(BoxFuture<'static, Finished>),
 }
@@ -196,6 +198,8 @@ pub struct Coordinator {
     pub given_leases: Arc<GivenLeases>,
     /// Lends and fetches what is large.
     pub transfers: Arc<Transfers>,
+    /// Locks, fences and ballots.
+    pub steps: step::StepTables,
     /// Pulls from other replicas.
     pub syncs: Syncs,
     /// Under which terms strict writes were made.
@@ -236,6 +240,7 @@ impl Coordinator {
         let transfers = Transfers::new(&core);
         Coordinator {
             written: write::strict::Written::new(&core.replica),
+            steps: step::StepTables::new(&core),
             slots_moved: Arc::default(),
             peer_latencies,
             streams,

@@ -6,6 +6,7 @@ use super::Task;
 use crate::base::id::{Db, Region};
 use crate::cluster::ClusterView;
 use crate::cluster::view::ReplicaSlot;
+use crate::commands::core::session::Quorum;
 
 /// How many replicas answer a read and a write of each database, and whether stand-ins count, unless the client says
 /// otherwise.
@@ -55,6 +56,11 @@ impl Need {
         }
     }
 
+    /// Whether a majority of `owners` may not be enough.
+    pub fn exceeds_majority(&self, owners: usize) -> bool {
+        self.replicas > owners / 2 + 1 || self.zones > 1
+    }
+
     /// Whether enough replicas have something: of the owners in force, and of the others while they change. `owners` says
     /// how many there are on each side.
     pub fn is_met(&self, owners: [usize; 2], have: impl Fn(usize) -> usize) -> bool {
@@ -70,7 +76,7 @@ pub fn to_meet_all(owners: usize, write: usize) -> usize {
 }
 
 /// In how many zones a write is, and in how many it has to be.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{have} of {due} zones")]
 pub struct ZoneCount {
     have: usize,
@@ -157,28 +163,21 @@ impl Quorums {
 
     /// The quorum that a command needs for a write.
     pub fn write(&self, task: &Task, owners: usize) -> Need {
-        let asked = task.quorum.write.unwrap_or(self.write_of(task.db));
-        let need = Need::of(
-            asked,
-            owners,
-            task.quorum.strict.unwrap_or(self.is_strict(task.db)),
-        );
+        self.write_with(task.db, task.quorum, owners)
+    }
+
+    /// The quorum of a write to `db` whose client asks for `quorum`.
+    pub fn write_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
+        let asked = quorum.write.unwrap_or(self.write_of(db));
         Need {
-            zones: task
-                .quorum
-                .zones
-                .unwrap_or(self.zones.load(Ordering::Relaxed)),
-            ..need
+            zones: quorum.zones.unwrap_or(self.zones.load(Ordering::Relaxed)),
+            ..Need::of(asked, owners, quorum.strict.unwrap_or(self.is_strict(db)))
         }
     }
 
     /// What a write to all of a database needs.
     pub fn write_all(&self, db: Db, owners: usize) -> Need {
-        let zones = self.zones.load(Ordering::Relaxed);
-        Need {
-            zones,
-            ..Need::of(self.write_of(db), owners, self.is_strict(db))
-        }
+        self.write_with(db, Quorum::PLAIN, owners)
     }
 
     /// The R that a database is set to.

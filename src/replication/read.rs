@@ -135,12 +135,10 @@ impl Coordinator {
         if view.is_sole(region) && view.counts(view.me) {
             return self.read_alone(view, region, &task, command);
         }
-        let need = self.quorums.read(&task, view.ring.owner_count(region));
-        if self.leases.cover_read(view, region, need.replicas)
-            && let Some(finished) = self.read_leased(region, &task, command, need)
-        {
+        if let Some(finished) = self.read_if_leased(view, region, &task, command) {
             return Started::Done(finished);
         }
+        let need = self.quorums.read(&task, view.ring.owner_count(region));
         let (here, asking) = self.to_read(view, region, need);
         if asking.others == 0 {
             return self.read_alone(view, region, &task, command);
@@ -193,13 +191,17 @@ impl Coordinator {
 
     /// Reads under leases, unless this node turns out to have lost something.
     #[inline]
-    fn read_leased(
+    pub(super) fn read_if_leased(
         &self,
+        view: &ClusterView,
         region: Region,
         task: &Task,
         command: ReadCommand,
-        need: Need,
     ) -> Option<Finished> {
+        let need = self.quorums.read(task, view.ring.owner_count(region));
+        if !self.leases.cover_read(view, region, need.replicas) {
+            return None;
+        }
         let finished = self.read_here(region, task, command, &Vetted::default())?;
         if self.replica.intake().check_sound().is_err() || !self.may_give_dots() {
             return None;

@@ -18,6 +18,7 @@ use super::Coordinator;
 use super::quorum::to_meet_all;
 use super::read::Asking;
 use super::repair::throttle::Work;
+use super::step::{entry, takeover};
 use super::write::fan_out::Nodes;
 use crate::base::id::{NodeId, Partition, Region};
 use crate::base::kind::Kind;
@@ -98,6 +99,14 @@ impl Coordinator {
         now: u64,
         strays: &Strays,
     ) -> Result<(), Fault> {
+        // An extension may be only an intent, which a takeover finds and a row's answer does not show.
+        let fence = match view
+            .has_steps()
+            .then(|| takeover::term_or_begin(self, region))
+        {
+            Some(None) => return Ok(()),
+            term => term.flatten().map(|term| (region, term)),
+        };
         let replica = self.replica.clone();
         let expired = blocking(&*self.env, move || replica.expired(region, now, BATCH)).await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
@@ -106,10 +115,15 @@ impl Coordinator {
         self.throttle
             .take_rows(Work::CatchUp, expired.len(), 0)
             .await;
-        if !self.hear_of(view, region, &expired, strays).await? {
+        if !self.hear_of(view, region, &expired, strays).await?
+            || !takeover::confirm(self, fence.as_slice()).await
+        {
             return Ok(());
         }
         for Expired { key, fields } in expired {
+            let Some(_guard) = entry::try_lock(self, region.db, &key) else {
+                continue;
+            };
             self.reap_key(region, now, |draft| {
                 draft.reap(&key, |field| fields.contains(field))
             })?;

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
+use super::step::{entry, resend};
 use super::trace::{self, Step};
 use super::write::idempotency::TIMEOUTS;
 use super::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
+use crate::base::id::Db;
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
@@ -37,6 +39,9 @@ impl Coordinator {
     pub fn start(self: &Arc<Self>, task: Task) -> Started {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
+        }
+        if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
+            return self.start_in(entry::home_of(self, &task), task);
         }
         match self.regions_of(&task) {
             Regions::TooLong => Started::Done(Finished::reply(Reply::error(format!(
@@ -86,8 +91,11 @@ impl Coordinator {
     }
 
     /// Starts a command whose keys all lie in `region` and are not too long.
-    pub(super) fn start_in(self: &Arc<Self>, region: Region, task: Task) -> Started {
+    pub(super) fn start_in(self: &Arc<Self>, region: Region, mut task: Task) -> Started {
         let view = self.view.load();
+        if view.has_steps() && entry::has_to_follow(self, &view, region, &task) {
+            return entry::follow(self, task);
+        }
         match self.onwards_in(&view, region, &task) {
             Onwards::Here => {
                 trace::note(Step::Coordinates(region.partition));
@@ -101,7 +109,7 @@ impl Coordinator {
                 let this = self.clone();
                 return Started::Later(Box::pin(async move {
                     let _entered = entered;
-                    this.forward(region, task).await
+                    this.forward(region, &mut task).await
                 }));
             }
             Onwards::Nowhere(why) => return Started::Done(Finished::not_done(why)),
@@ -146,15 +154,34 @@ impl Coordinator {
 
     #[inline]
     fn start_here(self: &Arc<Self>, view: &ClusterView, region: Region, task: Task) -> Started {
+        if !view.has_steps() && task.step.is_none() || task.db == Db::OWN {
+            return self.start_unfenced(view, region, task);
+        }
+        if self.feeds.gate.is_closed() && matches!(task.spec.in_step(), Handler::Write(_)) {
+            return self.start_after_gate(task);
+        }
+        entry::start(self, view, region, task)
+    }
+
+    fn start_after_gate(self: &Arc<Self>, task: Task) -> Started {
+        let this = self.clone();
+        Started::Later(Box::pin(async move {
+            this.feeds.gate.pass().await;
+            this.run(task).await
+        }))
+    }
+
+    /// Starts a command of one region that changes its rows at once, or reads them whatever intents there are.
+    #[inline]
+    pub(super) fn start_unfenced(
+        self: &Arc<Self>,
+        view: &ClusterView,
+        region: Region,
+        task: Task,
+    ) -> Started {
         match task.spec.run {
             Handler::Read(read) => self.start_read(view, region, task, read),
-            Handler::Write(_) if self.feeds.gate.is_closed() => {
-                let this = self.clone();
-                Started::Later(Box::pin(async move {
-                    this.feeds.gate.pass().await;
-                    this.run(task).await
-                }))
-            }
+            Handler::Write(_) if self.feeds.gate.is_closed() => self.start_after_gate(task),
             Handler::Write(write) => self
                 .waiters
                 .serving(task, |task| self.start_write(view, region, task, write)),
@@ -194,16 +221,19 @@ impl Coordinator {
     }
 
     /// Sends a command to its coordinator. One that cannot be reached has done nothing: the next owner is asked, and if
-    /// stand-ins count the next stand-in. One that does not answer may have done it: a write is never run twice by us.
-    pub(super) async fn forward(self: Arc<Self>, region: Region, task: Task) -> Finished {
+    /// stand-ins count the next stand-in. One that does not answer may have done it: a write is sent again only if it is known not to have been done.
+    pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
         if task.quorum.insists && task.spec.flags.has(Flags::WRITE) {
-            return self.send_idempotent_write(region, task).await;
+            return Box::pin(self.send_idempotent_write(region, task)).await;
+        }
+        if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
+            return resend::forward(self, region, task).await;
         }
         self.send(region, task, None).await
     }
 
     /// Sends a write to its coordinator, and to the next one if that falls silent.
-    async fn send_idempotent_write(self: Arc<Self>, region: Region, task: Task) -> Finished {
+    async fn send_idempotent_write(self: &Arc<Self>, region: Region, task: &Task) -> Finished {
         let mut idempotency_id = task.idempotency_id.unwrap_or_else(|| IdempotencyId {
             number: self.env.random(),
             again: false,
@@ -214,7 +244,7 @@ impl Coordinator {
                 idempotency_id: Some(idempotency_id),
                 ..task.clone()
             };
-            let finished = self.clone().send(region, sent, None).await;
+            let finished = self.send(region, &sent, None).await;
             // After a silence, a refusal does not say that the earlier attempt was not done.
             let is_open =
                 finished.outcome == SILENT || idempotency_id.again && finished.lacked_replicas();
@@ -231,9 +261,9 @@ impl Coordinator {
 
     /// Tries the coordinator, then the rest of the preference list; or `only` one node.
     pub(super) async fn send(
-        self: Arc<Self>,
+        self: &Arc<Self>,
         region: Region,
-        task: Task,
+        task: &Task,
         only: Option<NodeId>,
     ) -> Finished {
         metrics::FORWARDS.increment();
@@ -253,12 +283,13 @@ impl Coordinator {
         let misanswered = || Finished::unknown("the coordinator answered something else");
         while let Some(node) = match only {
             Some(node) => tried.is_empty().then_some(node),
-            None => self.next_to_try(region, &task, &tried),
+            None => self.next_to_try(region, task, &tried),
         } {
             if node == self.view.load().me {
                 return Box::pin(self.run(Task {
                     hops: MAX_HOPS,
-                    ..task
+                    is_followed: false,
+                    ..task.clone()
                 }))
                 .await;
             }
@@ -271,13 +302,18 @@ impl Coordinator {
                 args: task.args.to_vec(),
                 idempotency_id: task.idempotency_id,
                 until_ms: self.until(node, time_limit, task.until_ms),
+                step: task.step_options(),
             };
             let sent = Instant::now();
             match self
                 .ask_coordinator(node, region, request, time_limit)
                 .await
             {
-                Ok(response @ (Response::Finished { .. } | Response::Reply { .. })) => {
+                Ok(
+                    response @ (Response::Finished { .. }
+                    | Response::Reply { .. }
+                    | Response::Step(_)),
+                ) => {
                     let unfold = |reply| {
                         if quorum.trace {
                             self.unfold(reply)
@@ -308,7 +344,7 @@ impl Coordinator {
                 Err(CallError::NotSent) => {}
                 Ok(_) if writes => return misanswered(),
                 Err(CallError::NoAnswer) if writes => {
-                    metrics::UNKNOWN_OUTCOMES.increment();
+                    metrics::UNKNOWN_OUTCOMES.add(task.step_options().attempt.is_none().into());
                     return Finished::failed(SILENT, "");
                 }
                 _ => {}
@@ -330,14 +366,13 @@ impl Coordinator {
         time_limit: Duration,
     ) -> Result<Response, CallError> {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
+        // A step may be at work in any region.
+        let region =
+            (!matches!(request, Request::Execute { step, .. } if step.any_keys)).then_some(region);
         drop(request);
         let mut deadline = Instant::now() + time_limit;
         let answer = loop {
-            if let Ok(answer) = self
-                .progress
-                .patiently(Some(region), deadline, &mut call)
-                .await
-            {
+            if let Ok(answer) = self.progress.patiently(region, deadline, &mut call).await {
                 break answer?;
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
@@ -359,23 +394,27 @@ impl Coordinator {
             .map(|node| view.way_to(node))
             .filter(untried);
         first.or_else(|| {
-            let owners = view.ring.owners_of(region);
-            let strict = self.is_strict(task);
-            let list = if strict {
-                owners
-            } else {
-                view.ring.preference(region.partition)
-            };
-            list.iter()
-                .copied()
+            let stand_ins = view.ring.stand_ins_of(region).iter().copied();
+            view.succession(region)
+                .into_iter()
+                .chain(stand_ins.filter(|_| !self.is_strict(task)))
                 .find(|node| view.is_live(*node) && untried(node))
         })
     }
 
-    fn is_strict(&self, task: &Task) -> bool {
+    pub(super) fn is_strict(&self, task: &Task) -> bool {
         task.quorum
             .strict
             .unwrap_or_else(|| self.quorums.is_strict(task.db))
+    }
+
+    /// Whether a task names only keys of this region, and can run over a draft of it.
+    pub(super) fn lies_in(&self, region: Region, task: &Task) -> bool {
+        matches!(task.spec.run, Handler::Read(_) | Handler::Write(_))
+            && matches!(self.regions_of(task), Regions::One(own) if own == region)
+            && super::scripts::transaction::calls_of(task)
+                .iter()
+                .all(|(_, call)| !call.reads_undeclared_keys())
     }
 
     fn regions_of(&self, task: &Task) -> Regions {

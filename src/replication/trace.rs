@@ -79,6 +79,10 @@ pub(super) enum Step {
     Leaves(NodeId),
     /// As many replicas as it takes, itself included.
     Enough(usize),
+    /// A coordinator takes part in the step.
+    Participant(NodeId),
+    /// So many parts are chosen.
+    Prepared(usize),
 }
 
 /// Notes a step, if a trace is kept of what runs now.
@@ -143,6 +147,22 @@ impl Trace {
     /// Time since it began.
     pub fn age(&self) -> Duration {
         self.0.began.elapsed()
+    }
+
+    /// The trace of the running command, if it has one.
+    pub(super) fn current() -> Option<Trace> {
+        is_kept().then(Trace::here)
+    }
+
+    /// Continues a trace in work that another task does.
+    pub(super) fn within<T>(
+        trace: Option<Trace>,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> futures_util::future::BoxFuture<'static, T> {
+        match trace {
+            Some(trace) => Box::pin(TRACE.scope(trace, work)),
+            None => Box::pin(work),
+        }
     }
 
     fn add(&self, step: Step) {
@@ -227,6 +247,8 @@ impl Coordinator {
         match step {
             Step::Begins => "has waited for its turn".to_owned(),
             Step::Coordinates(partition) => format!("coordinates partition {}", partition.0),
+            Step::Participant(node) => format!("locks and reads keys at {}", name(node)),
+            Step::Prepared(parts) => format!("commits in {parts} partitions"),
             Step::SendsOn(node) => format!("sends it on to {}", name(node)),
             Step::Elsewhere(told) => told.what.clone(),
             Step::Away(node) => format!("goes on without {}, which is away", name(node)),

@@ -19,6 +19,11 @@ impl Wrote {
         self.0.last().copied()
     }
 
+    /// All writes.
+    pub fn all(&self) -> &[(Region, Dot)] {
+        &self.0
+    }
+
     /// Adds later writes. Of one actor's in a region only the first and the last are kept, since a script may make millions.
     pub fn append(&mut self, later: &Wrote) {
         for (region, dot) in &later.0 {

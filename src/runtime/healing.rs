@@ -24,7 +24,7 @@ use crate::cluster::Membership;
 use crate::config::Config;
 use crate::metrics;
 use crate::node::{MEMBERSHIP_KEY, Node, StoreKept, check_other_owners};
-use crate::replica::{Intake, TERM_KEYS};
+use crate::replica::{Intake, STEP_KEYS, TERM_KEYS};
 use crate::server::Server;
 use crate::storage::room::Room;
 use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
@@ -173,15 +173,19 @@ fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Keeps the file up to date by which an empty store becomes the same member, with the same users. Terms are left out: they
-/// change often, and rule 7 (terms) brings them back. Blocks.
+/// Keeps the file up to date by which an empty store becomes the same member, with the same users. Terms, intents and
+/// fences are left out: they change often, and rule 6 (amnesia) brings them back. Blocks.
 fn copy_node_rows(node: &Node, dir: &Path) -> io::Result<()> {
     let copy = aside::read_node_rows(dir);
     if copy.is_none() && node.coordinator.view.load().is_alone() {
         return Ok(());
     }
     let mut rows = Batch::new();
-    for (from, to) in [(&b""[..], TERM_KEYS.start), (TERM_KEYS.end, &b""[..])] {
+    for (from, to) in [
+        (&b""[..], STEP_KEYS.start),
+        (STEP_KEYS.end, TERM_KEYS.start),
+        (TERM_KEYS.end, &b""[..]),
+    ] {
         let Ok(stored) = node
             .replica()
             .store()

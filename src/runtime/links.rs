@@ -254,7 +254,8 @@ impl Link {
         state
             .out
             .push(id, is_urgent, |out| request.put(features, out));
-        state.has_batch |= matches!(request, Request::Changes(_) | Request::Rows(_));
+        state.has_batch |= matches!(request, Request::Changes(_) | Request::Rows(_))
+            || matches!(request, Request::Step(step) if matches!(**step, crate::peer::StepRequest::Accept { .. }));
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);

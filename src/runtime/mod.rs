@@ -560,7 +560,8 @@ impl Whoami {
             peer_port: config.peer_port,
             zone: config.zone.clone(),
             weight: config.weight,
-            features: FEATURES,
+            features: FEATURES
+                | (u64::from(config.spread_coordinators) * crate::cluster::SPREADS_COORDINATORS),
             state: MemberState::Up,
             decision: 0,
         };

@@ -109,7 +109,7 @@ impl Server {
                     place.map_or(Reply::Nil, |place| int(place.weight.into())),
                 ),
                 ("owned", int(share.owned)),
-                ("coordinated", int(share.coordinated)),
+                ("coordinated", int(view.led_by(member.id) as u64)),
             ])
         });
         Reply::map([

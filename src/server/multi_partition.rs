@@ -87,8 +87,8 @@ impl Calling {
             .swap(true, Ordering::Relaxed)
         {
             tracing::info!(
-                "script {} uses keys of several slots: each of its commands is exact, but they are not atomic together. \
-                 Keys with a {{hash tag}} in common lie in one slot.",
+                "script {} runs command by command and is not atomic: it calls a command that cannot be part of a step, such as \
+                 KEYS, or the cluster cannot take steps now.",
                 String::from_utf8_lossy(&self.found.program.sha)
             );
         }

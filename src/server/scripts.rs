@@ -1,6 +1,6 @@
-//! Running a script for a client. On a node that has all keys it is one step.
+//! Running a script for a client. It is one step wherever the cluster takes steps.
 //!
-//! In a cluster, where all its keys lie in one region it goes to their coordinator as one command; that is
+//! Otherwise, where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
 //! One that uses several regions runs here, and each of its commands by itself: see [`super::multi_partition`]. A script that turns out
@@ -158,8 +158,11 @@ impl Calling {
                 Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into(),
             );
         }
-        if self.node.coordinator.takes_steps(self.quorum) {
-            return self.start_step(session);
+        let takes_steps = self.node.coordinator.takes_steps(self.quorum);
+        if takes_steps && (!self.keys().is_empty() || self.node.coordinator.view.load().is_alone())
+        {
+            let place = self.keys().first().cloned();
+            return self.start_step(session, place);
         }
         let place = match self.keys() {
             [] => match self.first_key(session) {
@@ -175,6 +178,7 @@ impl Calling {
             }
         };
         match place {
+            place if takes_steps => self.start_step(session, place),
             Some(place) => self.start_held(session, &place),
             None => self.start_multi_partition(session.clone()),
         }
@@ -237,9 +241,9 @@ impl Calling {
         )
     }
 
-    /// Starts the script as one step over any keys.
-    fn start_step(self, session: &Session) -> Started {
-        let task = self.task(session, &Bytes::new());
+    /// Starts the script as one step over any keys, at the coordinator of the key `place`.
+    fn start_step(self, session: &Session, place: Option<Bytes>) -> Started {
+        let task = self.task(session, &place.unwrap_or_default());
         let started = self
             .node
             .coordinator

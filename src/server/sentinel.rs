@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Server;
-use crate::base::id::NodeId;
 use crate::cluster::{ClusterView, Member};
 use crate::commands::Session;
 use crate::commands::core::facts::{SentinelFacts, SentinelNode};
@@ -59,13 +58,6 @@ impl Server {
 
     /// A node that is cut off names none, so that it does not draw clients away from those that serve.
     fn master(&self, view: &ClusterView, tls: bool) -> Option<Member> {
-        let led = |id: NodeId| {
-            let partitions = view.ring.partitions();
-            partitions
-                .iter()
-                .filter(|at| view.ring.owners(*at).first() == Some(&id))
-                .count()
-        };
         let live = view.nodes.values().filter(|standing| standing.live);
         let (member, _) = live
             .filter_map(|standing| Some((standing.member.for_client(tls)?, standing.health)))
@@ -73,7 +65,7 @@ impl Server {
                 (
                     health.ready,
                     health.votes,
-                    led(member.id),
+                    view.led_by(member.id),
                     Reverse(member.id),
                 )
             })?;

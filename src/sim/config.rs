@@ -22,6 +22,10 @@ pub struct SimConfig {
     pub replicas: u8,
     /// Nodes send no batches and hold no read leases.
     pub unbatched: bool,
+    /// Nodes take no steps, as beside a node of 0.2.0.
+    pub unfenced: bool,
+    /// The first owner of each partition coordinates it.
+    pub spread: bool,
     /// By how many millionths a third of the nodes' uptime clocks are too fast, and a third too slow.
     pub drift: i64,
     /// What the second database has for itself.
@@ -169,6 +173,8 @@ impl SimConfig {
             nodes,
             replicas,
             unbatched: false,
+            spread: rng.clone().fork().fork().chance(0.3),
+            unfenced: rng.clone().fork().chance(0.2),
             drift: 0,
             second: None,
             zones: if rng.chance(0.7) {

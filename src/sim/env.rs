@@ -239,6 +239,11 @@ impl Env for SimEnv {
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Result<Response, CallError>> {
-        self.net.call((self.me, self.life), to, request)
+        let send = |request: &Request| self.net.call((self.me, self.life), to, request);
+        let interceptor = self.net.interceptor.lock().clone();
+        match interceptor {
+            Some(interceptor) => interceptor((self.me, to), request.clone(), &send),
+            None => send(request),
+        }
     }
 }

@@ -24,6 +24,18 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     {
         return show_delta(oracle, at_ms, node, &lent);
     }
+    if let Request::Step(step) = request
+        && let crate::peer::StepRequest::Accept { intent } = &**step
+        && let Some(stored) = node.replica().intents().get(&intent.id)
+    {
+        for mut delta in stored.deltas().unwrap_or_default() {
+            let whole = |_: &_, piece: &Text| Ok(piece.read(0..piece.len()).ok().map(Text::from));
+            let _ = crate::model::intent::replace_pieces(&mut delta, whole);
+            oracle
+                .lock()
+                .sees_delta(at_ms, node.replica().actor(), &delta, false);
+        }
+    }
     let Some(mut delta) = request.delta().cloned() else {
         return;
     };

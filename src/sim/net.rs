@@ -49,11 +49,23 @@ pub type NodeLife = (NodeId, u64);
 /// An answer, as its caller gets it.
 type Answered = Result<Response, CallError>;
 
+/// An answer that is on its way.
+pub type PendingCall = BoxFuture<'static, Answered>;
+
+/// Gets the two ends of each call, its request, and the function that sends a request.
+pub type Interceptor = Arc<
+    dyn Fn((NodeId, NodeId), Request, &dyn Fn(&Request) -> PendingCall) -> PendingCall
+        + Send
+        + Sync,
+>;
+
 /// The simulated network between all nodes.
 pub struct Net {
     /// The observer of all deltas and batches.
     pub oracle: Arc<Mutex<Oracle>>,
     pub(super) addresses: Mutex<Addresses>,
+    /// Stands between all nodes and the network, if a test sets it.
+    pub interceptor: Mutex<Option<Interceptor>>,
     plant: Option<Plant>,
     began: Instant,
     state: Mutex<State>,
@@ -145,6 +157,7 @@ impl Net {
         Arc::new(Net {
             oracle,
             addresses: Mutex::default(),
+            interceptor: Mutex::default(),
             plant,
             began: Instant::now(),
             state: Mutex::new(state),
@@ -556,6 +569,15 @@ impl Net {
             | Request::Clear { .. }
             | Request::Await(_)
             | Request::Leave(_) => 0.0,
+            Request::Step(step)
+                if matches!(
+                    **step,
+                    crate::peer::StepRequest::Participate { .. }
+                        | crate::peer::StepRequest::Relay { .. }
+                ) =>
+            {
+                0.0
+            }
             _ => state.weather.duplication,
         };
         state.rng.chance(chance)

@@ -112,6 +112,7 @@ impl World {
             (config.unbatched, config.drift) = (true, 0);
         }
         if plant.is_some() {
+            config.unfenced = true;
             super::assertions::note_planted();
         }
         let oracle = Arc::new(Mutex::new(Oracle::new(config.partitions)));
@@ -649,7 +650,8 @@ impl World {
                 format!("z{}", at % self.config.zones)
             },
             weight: 1,
-            features: FEATURES,
+            features: FEATURES & !(u64::from(self.config.unfenced) * crate::cluster::STEPS)
+                | (u64::from(self.config.spread) * crate::cluster::SPREADS_COORDINATORS),
             state: MemberState::Up,
             decision: 0,
         }

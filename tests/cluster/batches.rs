@@ -1,6 +1,6 @@
 //! The fast paths of real nodes: changes in batches, and reads under leases.
 
-use super::process::{Cluster, eventually, signal};
+use super::process::{Cluster, SPREAD, eventually, signal};
 use super::wire::{Value, request};
 
 const DEPTH: i64 = 2_000;
@@ -13,7 +13,10 @@ pub fn key_of(cluster: &Cluster, place: usize) -> String {
         let mut steps = trace.field("steps").items().iter();
         !steps.any(|step| step.items()[2].text().starts_with("sends it on"))
     };
-    (0..).map(|n| format!("k{n}")).find(&mut is_own).unwrap()
+    (0..1000)
+        .map(|n| format!("k{n}"))
+        .find(&mut is_own)
+        .unwrap()
 }
 
 /// The founder is among the coordinators, with partitions that nobody has ever claimed.
@@ -28,7 +31,7 @@ fn await_leases(cluster: &Cluster, place: usize, key: &str) {
 
 #[test]
 fn a_pipeline_on_one_key_is_evaluated_in_order_and_replicated_in_a_few_batches() {
-    let cluster = Cluster::of(3, &[]);
+    let cluster = Cluster::of(3, &SPREAD);
     for (place, node) in cluster.nodes.iter().enumerate() {
         let key = key_of(&cluster, place);
         await_leases(&cluster, place, &key);
@@ -53,7 +56,7 @@ fn a_pipeline_on_one_key_is_evaluated_in_order_and_replicated_in_a_few_batches()
 
 #[test]
 fn a_coordinator_that_was_stopped_under_leases_reads_what_was_written_meanwhile() {
-    let cluster = Cluster::of(3, &["--strict-databases", "all"]);
+    let cluster = Cluster::of(3, &[SPREAD, ["--strict-databases", "all"]].concat());
     let key = key_of(&cluster, 1);
     let (mut reader, mut writer) = (cluster.nodes[1].wire(), cluster.nodes[0].wire());
     assert_eq!(writer.call(&["SET", &key, "old"]), Value::from("OK"));
@@ -70,7 +73,7 @@ fn a_coordinator_that_was_stopped_under_leases_reads_what_was_written_meanwhile(
 
 #[test]
 fn the_setting_turns_leases_off() {
-    let cluster = Cluster::of(3, &[]);
+    let cluster = Cluster::of(3, &SPREAD);
     let (key, node) = (key_of(&cluster, 2), &cluster.nodes[2]);
     await_leases(&cluster, 2, &key);
     let mut wire = node.wire();
@@ -83,7 +86,7 @@ fn the_setting_turns_leases_off() {
 
 #[test]
 fn without_leases_a_pipeline_reads_small_and_large_values_in_order() {
-    let cluster = Cluster::of(3, &["--read-leases", "no"]);
+    let cluster = Cluster::of(3, &[SPREAD, ["--read-leases", "no"]].concat());
     let pairs: Vec<(String, String)> = (0..600)
         .map(|n| {
             (

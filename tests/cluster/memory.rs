@@ -19,7 +19,14 @@ fn sizes() -> (u64, usize) {
 }
 
 fn limited(nodes: usize) -> Cluster {
-    Cluster::of(nodes, &["--maxmemory", &format!("{}mb", sizes().0)])
+    Cluster::of(
+        nodes,
+        &[
+            ["--maxmemory", &format!("{}mb", sizes().0)],
+            super::process::SPREAD,
+        ]
+        .concat(),
+    )
 }
 
 /// Checks the most memory that a node has had, which is to be within a tenth of its limit.

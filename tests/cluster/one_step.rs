@@ -1,5 +1,5 @@
-//! A single node does transactions, scripts and commands as one step, whatever keys and databases they use: under
-//! contention of several threads, and when it is killed.
+//! Transactions, scripts and commands are one step, whatever keys and databases they use: under
+//! contention of several threads, and when a node is killed.
 
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -7,7 +7,7 @@ use std::thread::scope;
 
 use redynamo::base::rng::Rng;
 
-use super::process::{Cluster, Node, eventually};
+use super::process::{Cluster, eventually};
 use super::wire::{Value, Wire, request};
 
 const CLIENTS: u64 = 6;
@@ -49,12 +49,22 @@ fn two_accounts(rng: &mut Rng) -> [String; 2] {
     [first, (first + 1 + rng.below(ACCOUNTS - 1)) % ACCOUNTS].map(|n| format!("account:{n}"))
 }
 
+/// A single node, a cluster with one coordinator, and one with three.
+fn clusters() -> impl Iterator<Item = Cluster> {
+    [(1, &[][..]), (3, &[]), (3, &super::process::SPREAD)]
+        .into_iter()
+        .map(|(nodes, flags)| Cluster::of(nodes, flags))
+}
+
 /// Has several clients play `round` at once, again and again.
-fn contend(node: &Node, round: impl Fn(&mut Wire, &mut Rng) + Sync) {
+fn contend(cluster: &Cluster, round: impl Fn(&mut Wire, &mut Rng) + Sync) {
     let (start, round) = (&Barrier::new(CLIENTS as usize), &round);
     scope(|threads| {
         for client in 0..CLIENTS {
-            let (mut wire, mut rng) = (node.wire(), Rng::new(client));
+            let (mut wire, mut rng) = (
+                cluster.nodes[client as usize % cluster.nodes.len()].wire(),
+                Rng::new(client),
+            );
             threads.spawn(move || {
                 start.wait();
                 (0..ROUNDS).for_each(|_| round(&mut wire, &mut rng));
@@ -65,19 +75,20 @@ fn contend(node: &Node, round: impl Fn(&mut Wire, &mut Rng) + Sync) {
 
 #[test]
 fn transfers_between_accounts_never_change_their_sum() {
-    let cluster = Cluster::of(1, &[]);
-    contend(&cluster.nodes[0], |wire, rng| {
-        let [from, to] = two_accounts(rng);
-        exec(wire, &[format!("DECR {from}"), format!("INCR {to}")]);
-        wire.say(&format!("WATCH {from} {to}"));
-        let both = wire.say(&format!("MGET {from} {to}"));
-        let [less, more] = [number(&both.items()[0]) - 3, number(&both.items()[1]) + 3];
-        exec(
-            wire,
-            &[format!("SET {from} {less}"), format!("SET {to} {more}")],
-        );
-        assert_eq!(sum(&wire.say(&format!("MGET {}", accounts()))), 0);
-    });
+    for cluster in clusters() {
+        contend(&cluster, |wire, rng| {
+            let [from, to] = two_accounts(rng);
+            exec(wire, &[format!("DECR {from}"), format!("INCR {to}")]);
+            wire.say(&format!("WATCH {from} {to}"));
+            let both = wire.say(&format!("MGET {from} {to}"));
+            let [less, more] = [number(&both.items()[0]) - 3, number(&both.items()[1]) + 3];
+            exec(
+                wire,
+                &[format!("SET {from} {less}"), format!("SET {to} {more}")],
+            );
+            assert_eq!(sum(&wire.say(&format!("MGET {}", accounts()))), 0);
+        });
+    }
 }
 
 /// Each script locks its regions in another order, so they have to start over rather than wait for each other.
@@ -94,66 +105,70 @@ fn scripts_with_undeclared_keys_in_two_databases_are_isolated_and_run_once() {
             for n = 0, 7 do sum = sum + (redis.call('GET', 'account:' .. n) or 0) end
         end
         return sum";
-    let cluster = Cluster::of(1, &[]);
-    contend(&cluster.nodes[0], |wire, rng| {
-        let [from, to] = two_accounts(rng);
-        assert_eq!(wire.call(&["EVAL", SCRIPT, "0", &from, &to]), Value::Int(0));
-    });
-    let debts = cluster.nodes[0].wire().say(&format!("MGET {}", accounts()));
-    assert_eq!(sum(&debts), -(CLIENTS as i64 * ROUNDS as i64));
+    for cluster in clusters() {
+        contend(&cluster, |wire, rng| {
+            let [from, to] = two_accounts(rng);
+            assert_eq!(wire.call(&["EVAL", SCRIPT, "0", &from, &to]), Value::Int(0));
+        });
+        let debts = cluster.nodes[0].wire().say(&format!("MGET {}", accounts()));
+        assert_eq!(sum(&debts), -(CLIENTS as i64 * ROUNDS as i64));
+    }
 }
 
 #[test]
 fn what_commands_move_is_always_in_exactly_one_place() {
-    let cluster = Cluster::of(1, &[]);
-    let fill = [
-        "RPUSH todo 1 2 3 4 5",
-        "SADD red a",
-        "HSET inbox a 1 b 2",
-        "SET token t",
-    ];
-    exec(&mut cluster.nodes[0].wire(), &fill);
-    let moves: [&[&str]; 8] = [
-        &["LMOVE todo doing LEFT RIGHT"],
-        &["BRPOPLPUSH doing todo 0.001"],
-        &["SMOVE red blue a"],
-        &["SMOVE blue red a"],
-        &["RENAME inbox working"],
-        &["RENAME working inbox"],
-        &["MOVE token 1"],
-        &["SELECT 1", "MOVE token 0", "SELECT 0"],
-    ];
-    let counts = [
-        "LLEN todo",
-        "LLEN doing",
-        "SCARD red",
-        "SCARD blue",
-        "HLEN inbox",
-        "HLEN working",
-        "EXISTS token",
-        "SELECT 1",
-        "EXISTS token",
-        "SELECT 0",
-    ];
-    contend(&cluster.nodes[0], |wire, rng| {
-        wire.pipeline(&requests(rng.pick(&moves).unwrap()));
-        let counts = exec(wire, &counts);
-        let both =
-            |(one, other): (usize, usize)| counts.items()[one].int() + counts.items()[other].int();
-        assert_eq!([(0, 1), (2, 3), (4, 5), (6, 8)].map(both), [5, 1, 2, 1]);
-    });
+    for cluster in clusters() {
+        let fill = [
+            "RPUSH todo 1 2 3 4 5",
+            "SADD red a",
+            "HSET inbox a 1 b 2",
+            "SET token t",
+        ];
+        exec(&mut cluster.nodes[0].wire(), &fill);
+        let moves: [&[&str]; 8] = [
+            &["LMOVE todo doing LEFT RIGHT"],
+            &["BRPOPLPUSH doing todo 0.001"],
+            &["SMOVE red blue a"],
+            &["SMOVE blue red a"],
+            &["RENAME inbox working"],
+            &["RENAME working inbox"],
+            &["MOVE token 1"],
+            &["SELECT 1", "MOVE token 0", "SELECT 0"],
+        ];
+        let counts = [
+            "LLEN todo",
+            "LLEN doing",
+            "SCARD red",
+            "SCARD blue",
+            "HLEN inbox",
+            "HLEN working",
+            "EXISTS token",
+            "SELECT 1",
+            "EXISTS token",
+            "SELECT 0",
+        ];
+        contend(&cluster, |wire, rng| {
+            wire.pipeline(&requests(rng.pick(&moves).unwrap()));
+            let counts = exec(wire, &counts);
+            let both = |(one, other): (usize, usize)| {
+                counts.items()[one].int() + counts.items()[other].int()
+            };
+            assert_eq!([(0, 1), (2, 3), (4, 5), (6, 8)].map(both), [5, 1, 2, 1]);
+        });
+    }
 }
 
 #[test]
 fn a_watched_key_of_another_database_stops_the_transaction() {
-    let cluster = Cluster::of(1, &[]);
-    let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
-    for (db, expected) in [(0, Value::Many(vec![Value::Int(1)])), (3, Value::Nil)] {
-        wire.pipeline(&requests(&["SELECT 3", "WATCH k", "SELECT 0"]));
-        other.pipeline(&requests(&[&format!("SELECT {db}"), "SET k v"]));
-        assert_eq!(exec(&mut wire, &["INCR runs"]), expected);
+    for cluster in clusters() {
+        let (mut wire, mut other) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+        for (db, expected) in [(0, Value::Many(vec![Value::Int(1)])), (3, Value::Nil)] {
+            wire.pipeline(&requests(&["SELECT 3", "WATCH k", "SELECT 0"]));
+            other.pipeline(&requests(&[&format!("SELECT {db}"), "SET k v"]));
+            assert_eq!(exec(&mut wire, &["INCR runs"]), expected);
+        }
+        assert_eq!(wire.say("GET runs"), "1".into());
     }
-    assert_eq!(wire.say("GET runs"), "1".into());
 }
 
 /// The command reserves both keys, and is evaluated again whenever a neighbour has taken the dots that it counted on.
@@ -281,70 +296,75 @@ fn a_transaction_reads_its_own_changes_as_separate_commands_would() {
         "DEL h#",
         "ZUNIONSTORE z# 2 z# z2",
     ];
-    let cluster = Cluster::of(1, &[]);
-    let (mut separate, mut together) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
-    together.say("SELECT 1");
-    let mut compare = |lines: &[String]| {
-        let replies = exec(&mut together, lines);
-        assert_eq!(replies.items().len(), lines.len());
-        for (line, reply) in lines.iter().zip(replies.items()) {
-            assert_eq!(*reply, separate.say(line), "{line}");
-        }
-    };
-    let fill = |n| {
-        [
-            format!("RPUSH l{} {n}", n % 3),
-            format!("ZADD z{} {1} m{1}", n % 3, n / 3),
-        ]
-    };
-    compare(&(0..1_200).flat_map(fill).collect::<Vec<_>>());
-    let mut rng = Rng::new(1);
-    for length in [5, 30, 1_500, 100, 1_500, 300] {
-        let draw = |_| {
-            let templates = if rng.chance(0.003) { RARE } else { TEMPLATES };
-            let words = rng
-                .pick(templates)
-                .unwrap()
-                .split(' ')
-                .map(|word| match word {
-                    "N" | "mN" | "fN" => word.replace('N', &rng.below(400).to_string()),
-                    _ => word.replace('#', &rng.below(2).to_string()),
-                });
-            words.collect::<Vec<_>>().join(" ")
+    for cluster in clusters() {
+        let (mut separate, mut together) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+        together.say("SELECT 1");
+        let mut compare = |lines: &[String]| {
+            let replies = exec(&mut together, lines);
+            assert_eq!(replies.items().len(), lines.len());
+            for (line, reply) in lines.iter().zip(replies.items()) {
+                assert_eq!(*reply, separate.say(line), "{line}");
+            }
         };
-        compare(&(0..length).map(draw).collect::<Vec<_>>());
+        let fill = |n| {
+            [
+                format!("RPUSH l{} {n}", n % 3),
+                format!("ZADD z{} {1} m{1}", n % 3, n / 3),
+            ]
+        };
+        compare(&(0..1_200).flat_map(fill).collect::<Vec<_>>());
+        let mut rng = Rng::new(1);
+        for length in [5, 30, 1_500, 100, 1_500, 300] {
+            let draw = |_| {
+                let templates = if rng.chance(0.003) { RARE } else { TEMPLATES };
+                let words = rng
+                    .pick(templates)
+                    .unwrap()
+                    .split(' ')
+                    .map(|word| match word {
+                        "N" | "mN" | "fN" => word.replace('N', &rng.below(400).to_string()),
+                        _ => word.replace('#', &rng.below(2).to_string()),
+                    });
+                words.collect::<Vec<_>>().join(" ")
+            };
+            compare(&(0..length).map(draw).collect::<Vec<_>>());
+        }
+        // Replies of this length are read while they are sent, here after the transaction has deleted their key.
+        let members: Vec<_> = (0..5_000).map(|n| format!("{n} m{n}")).collect();
+        compare(&[format!("ZADD long {}", members.join(" "))]);
+        let reads = [
+            "ZRANGE long 0 -1",
+            "ZADD long 77 new 9999 m3 -1 m4",
+            "ZREM long m9",
+            "ZRANGE long 0 -1",
+            "ZREVRANGE long 0 -1",
+            "DEL long",
+        ];
+        compare(&reads.map(String::from));
     }
-    // Replies of this length are read while they are sent, here after the transaction has deleted their key.
-    let members: Vec<_> = (0..5_000).map(|n| format!("{n} m{n}")).collect();
-    compare(&[format!("ZADD long {}", members.join(" "))]);
-    let reads = [
-        "ZRANGE long 0 -1",
-        "ZADD long 77 new 9999 m3 -1 m4",
-        "ZREM long m9",
-        "ZRANGE long 0 -1",
-        "ZREVRANGE long 0 -1",
-        "DEL long",
-    ];
-    compare(&reads.map(String::from));
 }
 
 #[test]
 fn a_client_that_waits_for_an_undeclared_key_sees_only_what_the_script_leaves() {
-    let cluster = Cluster::of(1, &[]);
-    let (mut waiter, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
-    waiter.say("SELECT 2");
-    waiter
-        .send(&request(&["BRPOPLPUSH", "wait", "active", "0"]))
-        .unwrap();
-    eventually("it waits", || {
-        wire.say("INFO clients")
-            .text()
-            .contains("total_blocking_keys:1")
-    });
-    let script = "redis.call('SELECT', 2) redis.call('RPUSH', 'wait', 'kept', 'taken back') redis.call('SET', 'other', 1) \
+    for cluster in clusters() {
+        let (mut waiter, mut wire) = (cluster.nodes[0].wire(), cluster.nodes[0].wire());
+        waiter.say("SELECT 2");
+        waiter
+            .send(&request(&["BRPOPLPUSH", "wait", "active", "0"]))
+            .unwrap();
+        eventually("it waits", || {
+            cluster.nodes.iter().any(|node| {
+                node.wire()
+                    .say("INFO clients")
+                    .text()
+                    .contains("total_blocking_keys:1")
+            })
+        });
+        let script = "redis.call('SELECT', 2) redis.call('RPUSH', 'wait', 'kept', 'taken back') redis.call('SET', 'other', 1) \
                   return redis.call('RPOP', 'wait')";
-    assert_eq!(wire.call(&["EVAL", script, "0"]), "taken back".into());
-    assert_eq!(waiter.read().unwrap(), "kept".into());
+        assert_eq!(wire.call(&["EVAL", script, "0"]), "taken back".into());
+        assert_eq!(waiter.read().unwrap(), "kept".into());
+    }
 }
 
 #[test]

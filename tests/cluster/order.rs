@@ -63,7 +63,7 @@ fn a_pipeline_runs_at_all_coordinators_at_once_and_is_answered_in_order() {
         "--read-quorum",
         "1",
     ];
-    let cluster = Cluster::of(3, &patient);
+    let cluster = Cluster::of(3, &[&patient[..], &super::process::SPREAD].concat());
     let keys: Vec<String> = (0..100).map(|n| format!("key:{n}")).collect();
     let (held, free): (Vec<_>, Vec<_>) = keys
         .iter()

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::place::coordinator;
 pub use super::place::holdings;
+use super::place::{check_ready, coordinator, owners};
 pub use super::ports::free_ports;
 pub use super::program::program;
 use super::program::{with_test_settings, without_settings};
@@ -21,6 +21,9 @@ use super::wire::{Value, Wire};
 
 /// More than any step takes on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The flags with which every node of a small cluster coordinates some keys.
+pub const SPREAD: [&str; 2] = ["--spread-coordinators", "yes"];
 
 /// Held by tests that keep the whole machine busy, so that their figures are their own.
 pub static ALONE: Mutex<()> = Mutex::new(());
@@ -339,7 +342,7 @@ impl Cluster {
         self.nodes.iter().map(|node| node.port).collect()
     }
 
-    /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
+    /// Waits until all nodes see each other alive, agree on the coordinators, and each is ready and owns
     /// some keys.
     pub fn wait_until_whole(&self) {
         self.wait_until_whole_within(TIMEOUT);
@@ -360,26 +363,27 @@ impl Cluster {
 
     fn is_whole(&self) -> Result<(), String> {
         let keys: Vec<String> = (0..40).map(|key| format!("probe:{key}")).collect();
-        let mut opinions = BTreeSet::new();
+        let (mut opinions, mut everyone) = (BTreeSet::new(), BTreeSet::new());
         for node in &self.nodes {
             let mut wire =
                 Wire::open(node.port).map_err(|error| format!("{}: {error}", node.name))?;
+            check_ready(&mut wire)?;
             let mut opinion = Vec::new();
             for key in &keys {
                 let place = wire
                     .try_call(&["DYNAMO.WHERE", key])
                     .map_err(|error| format!("{}: {error}", node.name))?;
                 opinion.push(coordinator(&place)?);
+                everyone.extend(owners(&place));
             }
             opinions.insert(opinion);
         }
-        let everyone: BTreeSet<&String> = opinions.iter().flatten().collect();
         let whole = opinions.len() == 1 && everyone.len() == self.nodes.len();
         if whole {
             Ok(())
         } else {
             Err(format!(
-                "{} opinions, {everyone:?} coordinate",
+                "{} opinions, {everyone:?} own keys",
                 opinions.len()
             ))
         }

@@ -4,7 +4,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, TIMEOUT, signal};
+use super::process::{Cluster, Node, TIMEOUT, eventually, signal};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
@@ -111,18 +111,19 @@ fn a_script_reaches_every_key_from_every_node() {
             "{all:?}"
         );
     }
-    let warned = cluster
-        .nodes
-        .iter()
-        .filter(|node| node.log().contains("uses keys of several slots"))
-        .count();
-    assert_eq!(warned, 3);
-    assert!(
-        cluster
-            .nodes
-            .iter()
-            .all(|node| node.log().matches("uses keys of several slots").count() == 1)
-    );
+    let warnings = |node: &Node| node.log().matches("is not atomic").count();
+    for node in &cluster.nodes {
+        assert_eq!(warnings(node), 0);
+        for _ in 0..2 {
+            assert!(
+                node.wire()
+                    .call(&["EVAL", "return redis.call('DBSIZE')", "0"])
+                    .int()
+                    >= 20
+            );
+        }
+        eventually("the node warns", || warnings(node) == 1);
+    }
 }
 
 #[test]
@@ -221,13 +222,12 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
     }
 }
 
-/// It writes keys of many partitions one after the other, and in the middle nobody else can be reached for a while. That may
+/// With `DBSIZE` it is no step. It writes keys one after the other, and in the middle nobody else can be reached for a while. That may
 /// find it at a key of this node's or of another's.
 #[test]
 fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
-    const MANY: &str = "for n = 1, 60 do for _, key in ipairs(KEYS) do redis.call('SET', key, n) end end return 'all'";
-    let cluster = Cluster::of(3, &[]);
-    // The script makes thousands of round trips, one after the other.
+    const MANY: &str = "redis.call('DBSIZE') for n = 1, 60 do for _, key in ipairs(KEYS) do redis.call('SET', key, n) end end return 'all'";
+    let cluster = Cluster::of(3, &super::process::SPREAD);
     let address = ([127, 0, 0, 1], cluster.nodes[0].port).into();
     let mut wire = Wire::dial(address, Duration::from_secs(180)).unwrap();
     let mut looking = cluster.nodes[0].wire();
@@ -286,9 +286,10 @@ fn a_script_of_several_partitions_gets_long_replies_whole() {
 /// `resume` has the node go on. What the script writes depends on what it has read of its own keys, so another node can only
 /// go on where this one was. Answers how many of its writes were done twice.
 fn finished_by_another(stop: impl Fn(&mut Node), resume: impl Fn(&mut Node)) -> usize {
-    const COUNT: &str = "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('LLEN', KEYS[1]) \
+    // With DBSIZE it is no step.
+    const COUNT: &str = "redis.call('DBSIZE') local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('LLEN', KEYS[1]) \
                          redis.call('RPUSH', key, sum) end";
-    let mut cluster = Cluster::of(3, &[]);
+    let mut cluster = Cluster::of(3, &super::process::SPREAD);
     let mut twice = 0;
     for victim in 0..3 {
         let keys: Vec<String> = (0..1500).map(|n| format!("{victim}:{n}")).collect();

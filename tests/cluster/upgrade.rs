@@ -282,7 +282,8 @@ fn told_to(program: &Program) -> Bytes {
 fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
     let next = Program {
         version: VERSION + 1,
-        features: u64::MAX,
+        // The peer of this test takes no steps.
+        features: !redynamo::cluster::STEPS,
         more: b"more",
     };
     for program in [V0_2_0, next] {

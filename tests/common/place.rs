@@ -1,6 +1,6 @@
 //! What nodes say of where keys lie.
 
-use super::wire::Value;
+use super::wire::{Value, Wire};
 
 /// The name of a key's coordinator; an error if one of its owners is not alive.
 pub fn coordinator(place: &Value) -> Result<String, String> {
@@ -15,6 +15,21 @@ pub fn coordinator(place: &Value) -> Result<String, String> {
     found
         .map(|node| node.field("name").text())
         .ok_or_else(|| "no coordinator".to_owned())
+}
+
+/// The names of a key's owners.
+pub fn owners(place: &Value) -> Vec<String> {
+    let nodes = place.field("nodes").items().iter();
+    let owners = nodes.filter(|node| node.field("role").text() == "owner");
+    owners.map(|node| node.field("name").text()).collect()
+}
+
+/// An error unless a node has caught up.
+pub fn check_ready(wire: &mut Wire) -> Result<(), String> {
+    match wire.try_call(&["INFO", "redynamo"]) {
+        Ok(info) if !info.is_error() && info.text().contains("ready:1") => Ok(()),
+        _ => Err("a node is not ready".to_owned()),
+    }
 }
 
 fn is_true(value: &Value) -> bool {

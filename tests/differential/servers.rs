@@ -80,10 +80,13 @@ impl Server {
         server
     }
 
-    /// A cluster of two nodes, in which commands across slots run key by key.
+    /// A cluster of two nodes, each of which coordinates half of the keys.
     pub fn our_cluster() -> [Server; 2] {
         let peer_port = free_port();
-        let first = Server::ours_at(peer_port, &["--node-name", "first"]);
+        let first = Server::ours_at(
+            peer_port,
+            &["--node-name", "first", "--spread-coordinators", "yes"],
+        );
         let second = Server::ours_with(&[
             "--node-name",
             "second",

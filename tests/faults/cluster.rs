@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::net::{Net, PEER_PORT, ip};
 use super::node::Node;
-use super::place::{coordinator, holdings};
+use super::place::{check_ready, coordinator, holdings, owners};
 use super::wire::{Value, Wire, request};
 
 /// How long after the last fault one waits for a cluster to be whole, and its owners to be equal: three times what is
@@ -102,7 +102,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until all nodes see each other alive, agree on the coordinators, and each coordinates
+    /// Waits until all nodes see each other alive, agree on the coordinators, and each is ready and owns
     /// some keys.
     pub fn wait_until_whole(&self) -> Result<Duration, String> {
         let began = Instant::now();
@@ -121,11 +121,12 @@ impl Cluster {
         let asked: Vec<Vec<u8>> = (0..PROBES)
             .map(|key| request(&["DYNAMO.WHERE", &format!("probe:{key}")]))
             .collect();
-        let mut opinions = BTreeSet::new();
+        let (mut opinions, mut everyone) = (BTreeSet::new(), BTreeSet::new());
         for node in &self.nodes {
             let mut wire = node
                 .wire(TIMEOUT)
                 .map_err(|error| format!("{}: {error}", node.name))?;
+            check_ready(&mut wire)?;
             let places =
                 ask(&mut wire, &asked).map_err(|error| format!("{}: {error}", node.name))?;
             let opinion = places
@@ -133,14 +134,14 @@ impl Cluster {
                 .map(coordinator)
                 .collect::<Result<Vec<_>, _>>();
             opinions.insert(opinion.map_err(|why| format!("{}: {why}", node.name))?);
+            everyone.extend(places.iter().flat_map(owners));
         }
-        let everyone: BTreeSet<&String> = opinions.iter().flatten().collect();
         let whole = opinions.len() == 1 && everyone.len() == self.nodes.len();
         if whole {
             Ok(())
         } else {
             Err(format!(
-                "{} opinions, {everyone:?} coordinate",
+                "{} opinions, {everyone:?} own keys",
                 opinions.len()
             ))
         }

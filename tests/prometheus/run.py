@@ -72,6 +72,7 @@ STILL = {
     "internals / Reads under leases / reads": "where W is N, a quorum read needs no other replica",
     "internals / Sent and delivered / skipped": "it takes more hints than hint-limit",
     "internals / Changes of coordinator / deposed": "a write has to be on its way at that moment",
+    "internals / Failovers / sent again": "the same",
     "internals / Forwards / twice": "two nodes have to take different ones for the coordinator at that moment",
     "internals / Time left / {{instance}}": "a newcomer may have all before that is known",
     "internals / Disputes / {{instance}}": "it passes too soon to be seen",

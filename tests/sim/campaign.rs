@@ -38,10 +38,16 @@ pub fn run_seed(seed: u64, plant: Option<Plant>) -> Report {
     )
 }
 
-/// Runs one seed, and names it if it hangs: simulated time stands still while a task spins, so no timeout in it would tell.
+/// Runs one seed, and names it if it hangs.
 pub fn run_watched(seed: u64, choice: &Choice) -> Report {
+    let _running = watchdog(seed);
+    simulate(run(seed, choice))
+}
+
+/// Names a seed unless the result is dropped in time: simulated time stands still while a task spins, so no timeout in it would tell.
+pub fn watchdog(seed: u64) -> mpsc::Sender<()> {
     const MOST_MINUTES: u32 = 15;
-    let (_running, ended) = mpsc::channel::<()>();
+    let (running, ended) = mpsc::channel::<()>();
     std::thread::spawn(move || {
         for minutes in 1..=MOST_MINUTES {
             if ended.recv_timeout(Duration::from_secs(60)) != Err(RecvTimeoutError::Timeout) {
@@ -52,7 +58,7 @@ pub fn run_watched(seed: u64, choice: &Choice) -> Report {
         }
         std::process::exit(1);
     });
-    simulate(run(seed, choice))
+    running
 }
 
 /// What a run is to be, as far as the environment says; with `collections` half of the commands are about these.

@@ -95,6 +95,8 @@ fn what_stand_ins_took_reaches_the_owners_and_is_forgotten_then_on_a_network_tha
                     assert_eq!(told, Reply::ok(), "seed {seed}, {key}");
                 }
             }
+            // A hint leaves once its step has committed.
+            sleep(Duration::from_millis(20)).await;
             assert!(
                 hints(&world) >= 90 && outside(&world) > 0,
                 "{} {}",

@@ -15,7 +15,7 @@ use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use tokio::time::sleep;
 
-use super::scenarios::{config, coordinated_by, send, started};
+use super::scenarios::{coordinated_by, send, started, unfenced};
 use super::simulate;
 
 const LISTS: usize = 12;
@@ -68,7 +68,7 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
     let mut lost = 0;
     for seed in 0..40 {
         simulate(async {
-            let world = started(config(3, 3, 8), seed).await;
+            let world = started(unfenced(3, 3, 8), seed).await;
             // A node that has just started cannot rule out that it forgot a write.
             sleep(Duration::from_secs(10)).await;
             let (errors, lengths) = push_while_it_ends(&world, true, seed * 100).await;
@@ -80,7 +80,7 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
             world.end();
         });
         simulate(async {
-            let world = started(config(3, 3, 8), seed).await;
+            let world = started(unfenced(3, 3, 8), seed).await;
             // A node that has just started cannot rule out that it forgot a write.
             sleep(Duration::from_secs(10)).await;
             let (errors, lengths) = push_while_it_ends(&world, false, seed * 100).await;
@@ -104,7 +104,7 @@ fn what_must_be_done_once_is_done_once_although_its_coordinator_ends() {
 fn a_write_that_was_passed_on_is_repeated_when_its_coordinator_ends() {
     for seed in 0..40 {
         simulate(async {
-            let world = started(config(3, 3, 8), seed).await;
+            let world = started(unfenced(3, 3, 8), seed).await;
             world.set_cut(0, 2, Some(Cut::Swallow));
             world.set_cut(2, 0, Some(Cut::Swallow));
             sleep(Duration::from_secs(10)).await;

@@ -16,17 +16,17 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
 use tokio::time::{Instant, sleep};
 
-use super::scenarios::{config, coordinated_by, keys_of, send, started};
+use super::scenarios::{config, coordinated_by, keys_of, send, started, unfenced};
 use super::simulate;
 
 const LEN: usize = 30_000;
 
 /// Three nodes, a key that node 1 coordinates, and a small key in the same partition.
 async fn slow_cluster(seed: u64) -> (Arc<World>, String, String) {
-    slow_cluster_of(3, seed).await
+    slow_cluster_of(config(3, 3, 8), seed).await
 }
 
-async fn slow_cluster_of(nodes: usize, seed: u64) -> (Arc<World>, String, String) {
+async fn slow_cluster_of(config: SimConfig, seed: u64) -> (Arc<World>, String, String) {
     let text_sizes = TextSizes {
         edited: 100,
         paged: 100,
@@ -37,7 +37,7 @@ async fn slow_cluster_of(nodes: usize, seed: u64) -> (Arc<World>, String, String
     };
     let config = SimConfig {
         text_sizes,
-        ..config(nodes, 3, 8)
+        ..config
     };
     let world = started(config, seed).await;
     world.net.set_weather(Weather {
@@ -106,7 +106,7 @@ fn a_large_write_is_acknowledged_while_small_ones_replace_it() {
 #[test]
 fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() {
     simulate(async {
-        let (world, key, small) = slow_cluster_of(4, 0).await;
+        let (world, key, small) = slow_cluster_of(config(4, 3, 8), 0).await;
         let large = tokio::spawn(write_large(world.clone(), "GETSET", key.clone()));
         let node = world.node(1).unwrap().0;
         let region = node.coordinator.region_of(Db(0), key.as_bytes());
@@ -161,7 +161,7 @@ fn a_large_command_is_acknowledged_while_the_first_coordinator_of_its_key_return
 #[test]
 fn a_transfer_that_stands_still_is_given_up() {
     simulate(async {
-        let (world, key, _) = slow_cluster(0).await;
+        let (world, key, _) = slow_cluster_of(unfenced(3, 3, 8), 0).await;
         let large = tokio::spawn(set_large(world.clone(), key));
         let timeout = world.config.options.peer_timeout;
         sleep(timeout * 3).await;
@@ -215,7 +215,7 @@ fn a_replica_that_lacks_a_value_gets_it_while_it_is_patched_without_a_pause() {
 #[test]
 fn nobody_waits_for_a_large_write_that_was_deposed() {
     simulate(async {
-        let (world, key, _) = slow_cluster(0).await;
+        let (world, key, _) = slow_cluster_of(unfenced(3, 3, 8), 0).await;
         let coordinator = world.node(1).unwrap().0.coordinator.clone();
         let partition = coordinator.region_of(Db(0), key.as_bytes()).partition;
         let is_waited_for = || !coordinator.terms.with_slow_writes(&[partition]).is_empty();
@@ -249,7 +249,7 @@ fn nobody_waits_for_a_large_write_that_was_deposed() {
 #[test]
 fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
     simulate(async {
-        let (world, key, _) = slow_cluster_of(4, 0).await;
+        let (world, key, _) = slow_cluster_of(config(4, 3, 8), 0).await;
         for own in keys_of(&world, 0).take(10) {
             assert_eq!(send(&world, 1, &format!("SET {own} a")).await, Reply::ok());
         }

@@ -34,7 +34,7 @@ fn is_unknown(reply: &Reply) -> bool {
 
 /// Three owners of one partition, in the order in which they coordinate, all in a strict database.
 async fn three(seed: u64, plant: Option<Plant>) -> (Arc<World>, Vec<usize>) {
-    let mut config = config(3, 3, 1);
+    let mut config = super::scenarios::unfenced(3, 3, 1);
     config.options.strict = StrictDatabases::These(vec![1]);
     let world = started_with(config, seed, plant).await;
     let owners = world.owners(Partition(0));

@@ -80,6 +80,7 @@ fn only_a_peer_that_announces_outcomes_is_sent_one() {
             ..node.member().unwrap()
         };
         let execute = || Request::Execute {
+            step: Default::default(),
             hops: 2,
             db: Db(0),
             quorum: Quorum::default(),

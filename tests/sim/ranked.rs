@@ -87,7 +87,10 @@ impl Cluster {
             );
             sleep(Duration::from_millis(50)).await;
         }
-        panic!("{words} was never done");
+        panic!(
+            "{words} was never done: {:?}",
+            self.ask(place, quorum, words).await
+        );
     }
 
     pub fn part(&self, one: usize, other: usize, cut: Option<Cut>) {

@@ -15,7 +15,7 @@ use redynamo::sim::config::Weather;
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, STRICT, bulk, starts_with};
-use super::scenarios::{config, started_with};
+use super::scenarios::{started_with, unfenced};
 use super::simulate;
 
 /// The reading node has neither write; one owner has the first, and another has replaced it.
@@ -23,7 +23,7 @@ use super::simulate;
 fn what_one_owner_has_replaced_another_does_not_bring_back() {
     for seed in 0..10 {
         simulate(async {
-            let mut config = config(3, 3, 1);
+            let mut config = unfenced(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
             let cluster = Cluster::of(config, seed).await;
             let region = Region {
@@ -134,7 +134,7 @@ fn missed_by_the_first(cluster: &Cluster, words: &str) -> Delta {
 fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
     let read = |plant| {
         simulate(async move {
-            let mut config = config(3, 3, 1);
+            let mut config = unfenced(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
             let cluster = Cluster::in_world(started_with(config, 0, plant).await).await;
             assert_eq!(cluster.ask(0, STRICT, "SET k old").await, Reply::ok());
@@ -163,7 +163,7 @@ fn answers_although_a_removed_write_arrives(
 ) {
     for pause in 0..if others.is_empty() { 12 } else { 90 } {
         simulate(async {
-            let mut config = config(3, 3, 1);
+            let mut config = unfenced(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
             let cluster = Cluster::of(config, pause).await;
             sleep(Duration::from_secs(2)).await;

@@ -34,6 +34,8 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
         nodes,
         replicas,
         unbatched: false,
+        unfenced: false,
+        spread: true,
         drift: 0,
         second: None,
         zones: 0,
@@ -61,6 +63,14 @@ pub fn config(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
         page: 128 << 10,
         text_sizes: Default::default(),
         operators: Operators::default(),
+    }
+}
+
+/// Like [`config`], for nodes that take no steps.
+pub fn unfenced(nodes: usize, replicas: u8, partitions: u16) -> SimConfig {
+    SimConfig {
+        unfenced: true,
+        ..config(nodes, replicas, partitions)
     }
 }
 
@@ -92,7 +102,7 @@ pub fn keys_of(world: &World, at: usize) -> impl Iterator<Item = String> {
     let view = world.node(at).unwrap().0.coordinator.view.load_full();
     let partitions = world.config.partitions;
     let id = world.id(at);
-    (0..).map(|n| format!("k{n}")).filter(move |key| {
+    (0..1_000_000).map(|n| format!("k{n}")).filter(move |key| {
         view.ring
             .owners(partitions.of_key(key.as_bytes()))
             .contains(&id)
@@ -129,7 +139,7 @@ fn starts_with(reply: &Reply, prefix: &str) -> bool {
 #[test]
 fn a_write_of_which_a_part_was_done_is_not_said_to_be_not_done() {
     simulate(async {
-        let world = started(config(2, 1, 8), 1).await;
+        let world = started(unfenced(2, 1, 8), 1).await;
         let mine = keys_of(&world, 0).next().unwrap();
         let theirs = keys_of(&world, 1).next().unwrap();
         world.crash(1, Crash::Kill);
@@ -231,7 +241,7 @@ fn a_trace_names_who_was_not_heard_and_who_is_repaired() {
 #[test]
 fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
     simulate(async {
-        let world = started(config(2, 1, 8), 3).await;
+        let world = started(unfenced(2, 1, 8), 3).await;
         let target = keys_of(&world, 0).next().unwrap();
         let source = keys_of(&world, 1).next().unwrap();
         send(&world, 0, &format!("SET {source} 1")).await;

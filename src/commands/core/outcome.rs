@@ -43,6 +43,8 @@ pub enum Obstacle {
     NoGroup,
     /// It is a script that uses a key of another region, and has to run as a multi-partition script.
     OtherRegion,
+    /// It was forwarded as an attempt for another term than that of its coordinator.
+    OtherTerm,
 }
 
 /// Why the outcome of a command is not known.
@@ -57,7 +59,7 @@ pub enum Uncertainty {
 use CommandOutcome::{Done, NotDone, Unknown};
 
 impl CommandOutcome {
-    const ALL: [CommandOutcome; 13] = [
+    const ALL: [CommandOutcome; 14] = [
         Done,
         NotDone(Obstacle::Rejected),
         NotDone(Obstacle::NoReplicas),
@@ -71,6 +73,7 @@ impl CommandOutcome {
         NotDone(Obstacle::OtherRegion),
         Unknown(Uncertainty::Unconfirmed),
         Unknown(Uncertainty::Silent),
+        NotDone(Obstacle::OtherTerm),
     ];
 
     /// The number between nodes, and the error for clients.
@@ -90,8 +93,9 @@ impl CommandOutcome {
             ),
             NotDone(Obstacle::NotBusy) => (8, "NOTBUSY No scripts in execution right now."),
             NotDone(Obstacle::NoGroup) => (9, "NOGROUP {}"),
-            // No client sees this one.
+            // No client sees these two.
             NotDone(Obstacle::OtherRegion) => (10, "\u{1}ELSEWHERE"),
+            NotDone(Obstacle::OtherTerm) => (13, "\u{1}TERM"),
             Unknown(Uncertainty::Unconfirmed) => {
                 (11, "UNKNOWN it may or may not have been done: {}")
             }

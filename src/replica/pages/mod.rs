@@ -19,6 +19,7 @@ mod blob;
 mod frozen;
 mod layout;
 mod paging;
+mod pieces;
 mod reclaim;
 
 use std::collections::{BTreeMap, VecDeque};

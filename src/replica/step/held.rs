@@ -1,5 +1,6 @@
 //! The regions that a step holds, as one source of rows. A region is locked when its first row is asked for.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
+use crate::model::intent::KeyId;
 use crate::model::look::RowPage;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
@@ -27,6 +29,8 @@ pub(super) struct HeldRegions<'a> {
     demand: Demand<'a>,
     pub states: BTreeMap<Region, Access<'a>>,
     entered: Vec<Region>,
+    /// Collects the keys that are read.
+    used: Option<&'a RefCell<Vec<KeyId>>>,
     /// How many of those are noted as held by long work.
     noted: usize,
     /// The work and the memory of the whole step.
@@ -36,7 +40,11 @@ pub(super) struct HeldRegions<'a> {
 }
 
 impl<'a> HeldRegions<'a> {
-    pub fn new(replica: &'a Replica, demand: Demand<'a>) -> Self {
+    pub fn new(
+        replica: &'a Replica,
+        demand: Demand<'a>,
+        used: Option<&'a RefCell<Vec<KeyId>>>,
+    ) -> Self {
         let mut effort = Effort::default();
         effort.allow_stops(demand.length == Length::Unknown, demand.may_refuse);
         HeldRegions {
@@ -48,6 +56,7 @@ impl<'a> HeldRegions<'a> {
             },
             states: BTreeMap::new(),
             entered: Vec::new(),
+            used,
             noted: 0,
             effort,
             contended: None,
@@ -131,6 +140,11 @@ impl<'a> HeldRegions<'a> {
         let replica = self.replica;
         let region = RowKey::region_of(row, replica.partitions).filter(|it| replica.knows(*it));
         let region = region.ok_or_else(|| Fault::Store("a row key of no region".into()))?;
+        if let Some(mut used) = self.used.map(RefCell::borrow_mut)
+            && let Some(key) = KeyId::of_row(row).filter(|key| used.last() != Some(key))
+        {
+            used.push(key);
+        }
         Ok(replica.rows(self.state(region)?))
     }
 }

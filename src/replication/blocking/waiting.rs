@@ -113,13 +113,50 @@ impl Waiters {
         if !self.queues.any() {
             return started;
         }
-        let fed = task.spec.waits.map(|_| self.fed_by(task));
+        let wanted = self.wanted_of(self.fed_heads(task, heads));
+        self.serve_before_reply(wanted, task.spec.waits.is_some(), started)
+    }
+
+    /// Those of the head rows that a task has changed to which it may have added data for blocked clients.
+    pub(in crate::replication) fn fed_heads(
+        &self,
+        task: &Task,
+        mut heads: Vec<Bytes>,
+    ) -> Vec<Bytes> {
+        if task.spec.waits.is_some() {
+            let fed = self.fed_by(task);
+            heads.retain(|head| fed.iter().any(|key| RowKey::is_head_of(head, key)));
+        }
+        heads
+    }
+
+    /// Serves the clients that wait for the keys of these head rows. The command that has fed them may be `blocking` itself.
+    pub(in crate::replication) async fn serve_heads(
+        self: &Arc<Self>,
+        heads: Vec<Bytes>,
+        blocking: bool,
+    ) {
+        let wanted = self.wanted_of(heads);
+        if !wanted.is_empty() {
+            self.serve(wanted, !blocking).await;
+        }
+    }
+
+    /// Whether a client waits for a key of a task.
+    pub(in crate::replication) fn is_awaited(&self, task: &Task) -> bool {
+        self.queues.any()
+            && task
+                .call()
+                .keys()
+                .any(|key| !self.queues.of_key(task.db, key).is_empty())
+    }
+
+    fn wanted_of(&self, heads: Vec<Bytes>) -> Vec<Wanted> {
         let keys = heads
             .into_iter()
             .filter_map(|head| RowKey::decode(head).ok());
-        let keys = keys.filter(|row| fed.as_ref().is_none_or(|fed| fed.contains(&row.key)));
-        let wanted = keys.flat_map(|row| self.queues.of_key(row.db, &row.key));
-        self.serve_before_reply(wanted.collect(), fed.is_some(), started)
+        keys.flat_map(|row| self.queues.of_key(row.db, &row.key))
+            .collect()
     }
 
     /// A command that `waits` may be having its turn, and must not wait for the queue that gave it.

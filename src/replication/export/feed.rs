@@ -20,6 +20,8 @@ use crate::rdb::write::RdbVersion;
 use crate::replica::Tap;
 use crate::replication::Coordinator;
 use crate::replication::quorum::to_meet_all;
+use crate::replication::repair::sync::CatchUpError;
+use crate::replication::step::takeover;
 use crate::resp::Reply;
 
 /// Most feeds of a node. Each keeps the store from dropping old tables, and may fill a tap.
@@ -97,6 +99,9 @@ impl Coordinator {
         };
         let regions: Vec<Region> = (0..self.databases).flat_map(of_db).collect();
         self.check_speaks_for(&regions)?;
+        if !takeover::await_settled(self, &regions).await {
+            return Err(CatchUpError::TooMuch.into());
+        }
         self.syncs.catch_up(&regions).await?;
         let mut open = self.feeds.open.lock();
         if open.len() >= MAX_FEEDS {

@@ -78,6 +78,11 @@ impl HeldLeases {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
+    /// See [`HeldLeases::set_on`].
+    pub fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
     /// Whether a read of `replicas` may be answered without a question. Has leases renewed if they run low.
     pub(in crate::replication) fn cover_read(
         &self,

@@ -13,6 +13,7 @@ use crate::base::id::{Db, NodeId, Region, Term};
 use crate::causality::Dot;
 use crate::model::Delta;
 use crate::peer::{Request, Response};
+use crate::replication::step::flush;
 use crate::replication::write::fan_out::{FanOut, FanOutResult, Under};
 use crate::replication::{Coordinator, Finished};
 use crate::resp::Reply;
@@ -119,6 +120,17 @@ impl Coordinator {
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
+            let (fenced, unfenced): (Vec<_>, _) =
+                left.iter().partition(|it| flush::is_fenced(self, **it));
+            match flush::clear(self, &fenced).await? {
+                Some(cleared) => dots.extend(cleared),
+                None if Instant::now() < deadline => {
+                    self.terms.step_back(tried).await;
+                    continue;
+                }
+                None => return Err(SweepError::Rival),
+            }
+            left = unfenced;
             let whole = match self.syncs.claim_and_catch_up(&left).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
                 Err(_) if Instant::now() < deadline => {

@@ -1,5 +1,5 @@
 //! Commands, transactions and scripts as one step over any keys and databases, on a node that is the whole cluster. See
-//! rule 16 (one step).
+//! rule 16 (one step). In a cluster they are passed on to [`step`](crate::replication::step).
 //!
 //! What cannot be one step has changed nothing by the time that is known, and its caller says how it runs instead.
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
-use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError};
@@ -27,7 +27,8 @@ const MOST_PREFETCHED: usize = 256;
 impl Coordinator {
     /// Whether work on any keys can be one step here. A report is about one partition.
     pub fn takes_steps(&self, quorum: Quorum) -> bool {
-        self.view.load().is_sole_everywhere() && !quorum.report
+        let view = self.view.load();
+        (view.is_sole_everywhere() || view.has_steps() && !quorum.insists) && !quorum.report
     }
 
     /// Starts a task as one step, or `otherwise`.
@@ -38,7 +39,7 @@ impl Coordinator {
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
         // A change of owners waits for all work that holds an earlier view.
-        let _view = self.view.load();
+        let view = self.view.load();
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
         }
@@ -57,12 +58,15 @@ impl Coordinator {
                 }
             }));
         }
+        let is_command = !transaction::is(task.spec) && !script::is(task.spec);
+        if !view.is_sole_everywhere() {
+            return self.start_cluster_step(task.clone(), mode, is_command, otherwise);
+        }
         let now = self.env.now_ms();
         // A script notes the keys that it really uses.
         for (db, call) in calls.iter().filter(|(_, call)| !script::is(call.spec)) {
             self.note_use(*db, call, now);
         }
-        let is_command = !transaction::is(task.spec) && !script::is(task.spec);
         if is_command {
             self.replica
                 .look_at(task.db, self.keys_of(&task).take(MOST_PREFETCHED));
@@ -83,13 +87,37 @@ impl Coordinator {
             now: &|| self.env.now_ms(),
         };
         match self.run_step(&task, scope) {
-            Err(CommandError::Hindered(Obstacle::OtherRegion, _)) => otherwise(task.clone()),
-            // Key by key and page by page it may fit, and a large `DEL` must not be refused.
-            Err(CommandError::Hindered(Obstacle::NoMemory, _)) if is_command => {
-                otherwise(task.clone())
-            }
+            Err(error) if is_no_step(error.outcome(), is_command) => otherwise(task.clone()),
             started => started.unwrap_or_else(|error| Started::Done(error.into())),
         }
+    }
+
+    /// Sends a step to the coordinator of its first key.
+    fn start_cluster_step(
+        self: &Arc<Self>,
+        task: Task,
+        mode: ClientMode,
+        is_command: bool,
+        otherwise: impl FnOnce(Task) -> Started + Send + 'static,
+    ) -> Started {
+        let mut step = Task {
+            is_followed: false,
+            ..task.clone()
+        };
+        let options = &mut step.step_mut().options;
+        (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
+        let (started, this) = (self.start(step), self.clone());
+        if matches!(&started, Started::Done(it) if !is_no_step(it.outcome, is_command)) {
+            return started;
+        }
+        Started::Later(Box::pin(async move {
+            match this.finish(started).await {
+                finished if is_no_step(finished.outcome, is_command) => {
+                    this.finish(otherwise(task)).await
+                }
+                finished => finished,
+            }
+        }))
     }
 
     /// The regions of the keys that commands name; `None` if a key is too long.
@@ -190,4 +218,11 @@ impl Coordinator {
             call.keys().for_each(|key| stats.note(db, key, now));
         }
     }
+}
+
+/// Whether a task has to run in another way. Key by key and page by page a command may fit into memory, and a large `DEL` must
+/// not be refused.
+fn is_no_step(outcome: CommandOutcome, is_command: bool) -> bool {
+    outcome == CommandOutcome::NotDone(Obstacle::OtherRegion)
+        || is_command && outcome == CommandOutcome::NotDone(Obstacle::NoMemory)
 }

@@ -22,6 +22,7 @@ use crate::env::blocking;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
+use crate::replication::step::takeover;
 use crate::replication::{ConnectionWrites, Coordinator, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
@@ -304,6 +305,9 @@ impl Coordinator {
         let _pinned = self.syncs.pin(&[region]);
         // Leases spare the next pages their question.
         self.leases.cover_read(&self.view.load(), region, 2);
+        if !takeover::await_settled(self, &[region]).await {
+            return Err(SweepError::Unsettled);
+        }
         self.syncs.catch_up_to_read(&[region]).await?;
         let now = self.env.now_ms();
         if self.replica.tally(region).keys == 0 {
@@ -409,6 +413,9 @@ impl Coordinator {
     pub async fn tally_here(self: &Arc<Self>, regions: &[Region]) -> Result<Tally, SweepError> {
         self.replica.intake().check_sound()?;
         let _pinned = self.syncs.pin(regions);
+        if !takeover::await_settled(self, regions).await {
+            return Err(SweepError::Unsettled);
+        }
         self.syncs.catch_up_to_read(regions).await?;
         let known = regions.iter().filter(|region| self.replica.knows(**region));
         Ok(known.fold(Tally::default(), |mut sum, region| {

@@ -1,7 +1,7 @@
 //! Keyspace events, published by the node that coordinates the change: to the subscribers of all
 //! nodes, as any message is.
 //!
-//! An event is sent when the change is in this node's memory, beside its way to the other owners. A change that is
+//! A step's events are sent once it has committed, and an unfenced write's when it is in this node's memory. One that is
 //! withdrawn later, because another coordinator wrote beside it, has been told of all the same.
 
 use std::sync::atomic::{AtomicU32, Ordering};

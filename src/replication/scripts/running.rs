@@ -219,6 +219,12 @@ impl Runnings {
         })
     }
 
+    /// The error for commands in regions that a script has held for too long.
+    pub fn busy_in(&self, is_wanted: impl Fn(Region) -> bool) -> Option<CommandError> {
+        let holding = self.holding_one_of(is_wanted).filter(|it| it.is_busy())?;
+        Some(Fault::Busy(holding.busy()).into())
+    }
+
     /// Waits until no slow script holds a region; what the client is told if that takes too long.
     pub async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
         while let Some(holding) = self.holding(region) {

@@ -211,6 +211,15 @@ fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     (parts.next().unwrap_or_default(), parts.next())
 }
 
+/// The name of the function that a `.EVAL` calls, or else its script's SHA-1.
+pub(in crate::replication) fn name_of(call: &Call) -> Bytes {
+    if call.arg(2).len() > 1 {
+        call.arg(2).slice(1..)
+    } else {
+        call.arg(1).clone()
+    }
+}
+
 fn key_count(args: &[Bytes]) -> Option<usize> {
     let count = args
         .get(COUNT_AT)
@@ -293,14 +302,9 @@ impl Coordinator {
             count
         };
         let is_function = call.arg(2).len() > 1;
-        let shown = if is_function {
-            call.arg(2).slice(1..)
-        } else {
-            call.arg(1).clone()
-        };
         let run = self.scripts.running.begin(
             &self.env,
-            shown,
+            name_of(call),
             call.args.get(COUNT_AT..).unwrap_or_default(),
             is_function,
         );

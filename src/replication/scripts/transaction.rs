@@ -1,10 +1,10 @@
-//! Transactions whose keys lie in one region: all commands of an EXEC over one draft, as one
+//! Transactions: all commands of an EXEC over one draft, as one
 //! internal command. So it is isolated, one batch, one delta: every replica that the delta reaches
 //! has all of it or nothing, whichever node dies meanwhile; and it is forwarded, claimed for,
 //! acknowledged and thought over again as any write is.
 //!
-//! On a node that has all keys, the draft is [one step](crate::replication::multi_key::one_step) over any regions. Only there do
-//! `.SELECT db` and `.WATCH key seen` stand among the commands; they have no replies, and no peer is ever sent them.
+//! Where steps are possible, the draft is [one step](crate::replication::multi_key::one_step) over any regions. Only there do
+//! `.SELECT db` and `.WATCH key seen` stand among the commands; they have no replies, and no node of 0.2.0 is ever sent them.
 //!
 //! Watched keys are compared inside the same draft, by the dots of their versions. Any change
 //! alters the result, including a new TTL or expiry. A key that was absent and is absent again
@@ -112,6 +112,22 @@ pub(in crate::replication) fn calls_of(task: &Task) -> Vec<(Db, Call<'_>)> {
         inner(args).ok().map(|spec| (db, Call { spec, args }))
     });
     calls.collect()
+}
+
+/// The keys of its own database that a transaction watches; none of any other task.
+pub(in crate::replication) fn watched_keys(task: &Task) -> impl Iterator<Item = &Bytes> {
+    let parts = is(task.spec).then(|| Parts::read(&task.args)).flatten();
+    parts
+        .into_iter()
+        .flat_map(|parts| parts.watched.iter().step_by(2))
+}
+
+/// Whether a task is a transaction that watches a key.
+pub(in crate::replication) fn watches(task: &Task) -> bool {
+    let parts = is(task.spec).then(|| Parts::read(&task.args)).flatten();
+    parts.is_some_and(|it| {
+        !it.watched.is_empty() || it.commands.iter().any(|(_, args)| args[0] == WATCH)
+    })
 }
 
 /// A transaction's arguments, taken apart.

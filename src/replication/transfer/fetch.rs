@@ -106,6 +106,25 @@ impl Transfers {
         self.fetch_loans(region, rows, loans, (None, all)).await
     }
 
+    /// Fetches the lent pieces of an intent into blobs, unless they are `known`.
+    pub async fn fetch_pieces(
+        &self,
+        (peer, region): (NodeId, Region),
+        pieces: &mut [Text],
+        known: Option<&[Text]>,
+    ) -> Result<(), TransferError> {
+        for (at, piece) in pieces.iter_mut().enumerate() {
+            if let Some(LargeText::Lent(loan)) = piece.large() {
+                let borrowed = self.borrow(peer, *loan);
+                *piece = match known.and_then(|known| known.get(at)) {
+                    Some(known) => known.clone(),
+                    None => self.fetch_blob(region, &borrowed, None).await?,
+                };
+            }
+        }
+        Ok(())
+    }
+
     /// Tells a peer that the lent texts of rows are not needed.
     pub fn decline(&self, peer: NodeId, rows: &mut impl Versions) {
         drop(self.borrowed(peer, rows));

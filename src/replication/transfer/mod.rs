@@ -201,7 +201,7 @@ impl Transfers {
     }
 
     /// Replaces the open pieces of texts by loans, or by their bytes for a peer that cannot fetch any.
-    fn lend_texts<'a>(
+    pub(super) fn lend_texts<'a>(
         &self,
         peer: NodeId,
         region: Option<Region>,

@@ -48,7 +48,7 @@ impl Coordinator {
 
     /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
     /// checked the key since.
-    fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+    pub(in crate::replication) fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
             Some(until_ms) if until_ms < self.env.uptime_ms() => Err(Obstacle::TooLate.into()),
             _ => Ok(()),
@@ -64,18 +64,32 @@ impl Coordinator {
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Answer {
+        let answer = self.change_watched(call, command, draft, noted, &|head| {
+            self.watched.digest_offset(head)
+        });
+        noted.expired = draft.outlived();
+        answer
+    }
+
+    /// Like [`Coordinator::change`], with the digest offsets of watched keys, and without counting expired keys.
+    #[inline]
+    pub(in crate::replication) fn change_watched(
+        &self,
+        call: &Call,
+        command: WriteCommand,
+        draft: &mut Draft,
+        noted: &mut Noted,
+        digest_offset: &dyn Fn(&Bytes) -> u128,
+    ) -> Answer {
         // The command may have been started over.
         self.discard(noted);
-        let answer = if transaction::is(call.spec) {
-            let digest_offset = |head: &Bytes| self.watched.digest_offset(head);
-            transaction::perform(call, draft, &digest_offset, &mut |call, command, draft| {
+        if transaction::is(call.spec) {
+            transaction::perform(call, draft, digest_offset, &mut |call, command, draft| {
                 self.change_one(call, command, draft, noted)
             })
         } else {
             self.change_one(call, command, draft, noted)
-        };
-        noted.expired = draft.outlived();
-        answer
+        }
     }
 
     /// Gives `WAIT` a dot to ask for. A node that may issue none still removes.

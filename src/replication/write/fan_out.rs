@@ -23,6 +23,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
+use super::WriteError;
 use super::term::SlowWrite;
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
@@ -194,6 +195,34 @@ impl Coordinator {
             }
         }
         fan_out
+    }
+
+    /// Sends a delta that has committed to all replica slots, and returns the nodes that have it once they meet `need`.
+    pub(in crate::replication) async fn copy_to_quorum(
+        self: &Arc<Self>,
+        delta: Delta,
+        need: Need,
+    ) -> Result<Nodes, WriteError> {
+        let replica_slots = self.view.load().replica_slots(delta.region);
+        let under = Under {
+            term: None,
+            stand_ins_look: false,
+            exact: false,
+        };
+        let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
+        fan_out.commit_here(
+            self.replica_slot_here(&replica_slots),
+            self.replica.committer().last(),
+        );
+        let copies = match fan_out
+            .await_acks(self, need, Instant::now() + self.timeout)
+            .await
+        {
+            FanOutResult::Enough => Ok(fan_out.stored.iter().map(|it| it.node).collect()),
+            _ => Err(fan_out.shortfall(self, need)),
+        };
+        self.finish_fan_out(fan_out);
+        copies
     }
 
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
@@ -417,6 +446,16 @@ impl FanOut {
             .iter()
             .filter(|replica_slot| replica_slot.counts(side, strict))
             .count()
+    }
+
+    /// The error if no more replicas store the delta.
+    pub(super) fn shortfall(&self, coordinator: &Coordinator, need: Need) -> WriteError {
+        let lacks = need.lacks_zones(&coordinator.view.load(), self.delta.region, &self.stored);
+        let (have, need) = (self.have(0, need.strict), need.replicas);
+        match lacks {
+            Some(zones) => WriteError::FewZoneAcks { have, need, zones },
+            None => WriteError::FewAcks { have, need },
+        }
     }
 
     /// The replicas that have stored the delta.

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A write that a coordinator stored but sent to no peer before it died reappears when that node
-//! returns, and so takes effect twice. For that reason no other command is resent: a client that
+//! returns, and so takes effect twice. For that reason no other unfenced write is resent: a client that
 //! gets UNKNOWN can check before it retries.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,4 +1,5 @@
-//! A write: evaluate under a term, commit here, tell the other replica slots, answer at W.
+//! An unfenced write: evaluate under a term, commit here, tell the other replica slots, answer at W. It serves where a write
+//! cannot be a [step](super::step), and on a single node.
 //!
 //! ```text
 //! authoritative ────────▶ evaluate ─▶ tell ─▶ W have it ─▶ reply
@@ -29,7 +30,7 @@ use tokio::time::{Duration, Instant, sleep, timeout_at};
 
 use self::fan_out::{FanOut, FanOutResult, Nodes, Under};
 use self::term::GrantedTerm;
-use self::write_error::WriteError;
+pub use self::write_error::WriteError;
 use super::load::Entered;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
@@ -38,6 +39,8 @@ use super::repair::sync::CatchUpError;
 use super::route::Onwards;
 use super::scripts::script;
 use super::scripts::transaction;
+use super::step::entry;
+use super::step::locks::Mode;
 use super::trace::{self, Step};
 use super::vetted::Vetted;
 use super::{Coordinator, Finished, Started, Task, WriteCommand};
@@ -170,7 +173,7 @@ impl Coordinator {
     }
 
     /// Whether enough replicas can be told, and this node may coordinate.
-    fn has_replica_slots(
+    pub(super) fn has_replica_slots(
         &self,
         view: &ClusterView,
         replica_slots: &ReplicaSlots,
@@ -263,7 +266,7 @@ impl Coordinator {
         }
         if let Onwards::Elsewhere = self.onwards(writing.region, &writing.task) {
             // Another coordinator took over, or came back, and nothing is written yet.
-            return self.forward(writing.region, writing.task).await;
+            return self.forward(writing.region, &mut writing.task).await;
         }
         let taking_over = self.take_over(&writing, None, &[]);
         let (term, vetted) = match self
@@ -284,6 +287,10 @@ impl Coordinator {
             // The sender tries again until it gets an answer, or gives up.
             Err(why) => return Finished::not_done(why),
         }
+        let keys = entry::key_ids(&writing.task);
+        let Some(guard) = entry::lock(&self, keys, Mode::Exclusive, writing.deadline).await else {
+            return Finished::not_done(entry::LOCKED);
+        };
         self.await_keys(writing.region, || self.key_set(&writing.task))
             .await;
         let replica_slots = self.view.load().replica_slots(writing.region);
@@ -294,7 +301,9 @@ impl Coordinator {
                 .then_some(())
                 .ok_or_else(|| "ERR ask again".into())
         };
-        match self.evaluate(&writing, &replica_slots, term, check) {
+        let evaluated = self.evaluate(&writing, &replica_slots, term, check);
+        drop(guard);
+        match evaluated {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
             Ok((reply, None)) => self.found(writing, Ok(reply), term).await,
             Err(_) if !is_vetted => self.decide_again(writing).await,
@@ -657,17 +666,7 @@ impl Coordinator {
             {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
-                    let have = attempt.fan_out.have(0, strict);
-                    let lacks = writing.need.lacks_zones(
-                        &self.view.load(),
-                        writing.region,
-                        attempt.fan_out.stored(),
-                    );
-                    let need = replicas;
-                    let why = match lacks {
-                        Some(zones) => WriteError::FewZoneAcks { have, need, zones },
-                        None => WriteError::FewAcks { have, need },
-                    };
+                    let why = attempt.fan_out.shortfall(&self, writing.need);
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {

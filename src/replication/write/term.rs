@@ -285,6 +285,27 @@ impl HeldTerms {
             .collect()
     }
 
+    /// Makes sure that this node holds terms of its own that are later than these, and returns those that it then holds.
+    pub(in crate::replication) async fn claim_after(
+        &self,
+        spent: &[(Partition, Term)],
+    ) -> Vec<(Partition, Term)> {
+        let me = self.core.view.load().me;
+        let usable = |&(partition, spent): &(Partition, Term)| {
+            let term = self.held(partition)?.term;
+            (term > spent && term.node == me).then_some((partition, term))
+        };
+        let mut wanting = Vec::new();
+        for &(partition, spent) in spent.iter().filter(|it| usable(it).is_none()) {
+            self.adopt(partition, spent);
+            self.with(partition, |place| place.claimed.take_if(|it| *it <= spent));
+            wanting.push(partition);
+        }
+        self.claim_once(&wanting, |_, by| !by.is_empty(), Duration::ZERO)
+            .await;
+        spent.iter().filter_map(usable).collect()
+    }
+
     /// A node has come up: it may have granted a later term than this one's, to itself perhaps, or forgotten its grant.
     pub fn doubt_grants_of(&self, node: NodeId, ring: &Ring) {
         for partition in ring

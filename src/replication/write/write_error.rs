@@ -6,8 +6,11 @@ use crate::model::Fault;
 use crate::replication::quorum::ZoneCount;
 
 /// The texts are for the client.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::replication) enum WriteError {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each message says it")]
+pub enum WriteError {
+    #[error("too few owners of one of its keys are reachable")]
+    NoMajority,
     #[error("no owner of this key is reachable, and only owners count")]
     NoOwner,
     #[error("{have} of {need} replicas reachable")]

@@ -83,7 +83,7 @@ impl Connection {
             writes |= is_write;
             if keys.iter().all(|(later, _)| *later != token) {
                 keys.push((token, key));
-            } else if is_write && spec.waits.is_none() {
+            } else if spec.waits.is_none() {
                 followed.push(at);
             }
         }

@@ -1,6 +1,6 @@
 //! A connection between MULTI and EXEC: what it sends is queued, then run.
 //!
-//! Where this node has all keys, or they lie in one region, what reads and writes them runs as one
+//! Where the cluster takes steps, or all keys lie in one region, what reads and writes them runs as one
 //! command; what concerns only the connection or this node (PING, SELECT, PUBLISH) is done here
 //! once that is done, so that a subscriber that is told of the change finds it. Otherwise
 //! everything runs in order, as a pipeline does.
@@ -238,7 +238,8 @@ impl Connection {
         });
         self.show(Some(spec), args);
         self.hold_scripts(node, &mut queue).await;
-        let at_once = match self.start_at_once(node, &queue, &watched).await {
+        let is_step = node.coordinator.takes_steps(self.session.quorum);
+        let mut at_once = match self.start_at_once(node, &queue, &watched, is_step).await {
             // The connection goes on while other nodes are waited for.
             Some((started, Some(keys))) if queue.iter().all(Queued::is_plain_data) => {
                 for queued in &queue {
@@ -252,6 +253,14 @@ impl Connection {
             Some((started, _)) => Some(finished(started).await),
             None => None,
         };
+        // Where stand-ins serve a watched key, the commands of one region are still atomic together.
+        if is_step
+            && !self.is_alone
+            && at_once.as_ref().is_some_and(|(data, _)| wants_more(data))
+            && let Some((started, _)) = self.start_at_once(node, &queue, &watched, false).await
+        {
+            at_once = Some(finished(started).await);
+        }
         let (finished, ticket) = match at_once {
             Some((data, ticket)) if !wants_more(&data) => {
                 (self.with_local_replies(node, queue, data).await, ticket)
@@ -322,13 +331,14 @@ impl Connection {
         node: &Arc<Node>,
         queue: &[Queued],
         watched: &[WatchedKey],
+        is_step: bool,
     ) -> Option<(Started, Option<TouchedKeys>)> {
         if !fits_a_draft(queue) {
             return None;
         }
         let (coordinator, quorum) = (&node.coordinator, self.session.quorum);
         let data = || data_of(queue).map(|queued| (queued.db, queued.data()));
-        if coordinator.takes_steps(quorum) {
+        if is_step && (data().next().is_some() || !watched.is_empty()) {
             let task = transaction::task(self.session.db, quorum, watched, data());
             return Some((
                 coordinator.start_step(task, self.session.mode, needs_more),

@@ -370,6 +370,17 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
             eta.unwrap_or_default().as_secs().to_string(),
         ),
         (
+            "spanning_script",
+            server
+                .node()
+                .coordinator
+                .steps
+                .busiest_spanning_script()
+                .map_or_else(String::new, |(name, runs)| {
+                    format!("{},{runs}", name.escape_ascii())
+                }),
+        ),
+        (
             "ready",
             u8::from(server.node().is_ready() && !server.is_starting()).to_string(),
         ),
@@ -451,6 +462,8 @@ fn replication() -> Vec<(&'static str, String)> {
         ("conflicts", &metrics::CONFLICTS),
         ("hints_sent", &metrics::HINTS_SENT),
         ("hints_skipped", &metrics::HINTS_SKIPPED),
+        ("local_steps", &metrics::LOCAL_STEPS),
+        ("spanning_steps", &metrics::SPANNING_STEPS),
         ("hedged_reads", &metrics::HEDGED_READS),
         ("hedges_won", &metrics::HEDGES_WON),
         ("synced_regions", &metrics::SYNCED_REGIONS),

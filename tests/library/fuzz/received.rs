@@ -26,8 +26,12 @@ fn target(name: &'static str) -> Target {
 
 /// Every number that a message may begin with, before zeros and before ones.
 fn beginnings() -> Vec<Vec<u8>> {
+    // The requests and responses of steps have a second number.
+    let of_steps = (1..=10).flat_map(|second| [vec![61, second], vec![36, second]]);
     (0..64u8)
-        .flat_map(|number| [0, 1].map(|byte| [vec![number], vec![byte; 60]].concat()))
+        .map(|number| vec![number])
+        .chain(of_steps)
+        .flat_map(|numbers| [0, 1].map(|byte| [numbers.clone(), vec![byte; 60]].concat()))
         .collect()
 }
 
@@ -64,6 +68,7 @@ fn requests_of_peers() {
         again: true,
     });
     Request::Execute {
+        step: Default::default(),
         hops: 1,
         db: Db(2),
         quorum: Quorum::default(),

@@ -152,7 +152,14 @@ pub fn a_late_write_precedes_a_conditional_one(trial: Trial) -> Verdict {
 /// The successor counts the deposed coordinator's increment before that one learns of its deposal.
 pub fn both_coordinators_increment(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, slow_to_suspect()).await;
+        let cluster = with_old_value(
+            trial,
+            SimConfig {
+                unfenced: true,
+                ..slow_to_suspect()
+            },
+        )
+        .await;
         depose(&cluster).await;
         let count_on = async {
             deliver_unanswered(&cluster).await;
@@ -199,7 +206,14 @@ pub fn a_deposed_coordinator_reads_siblings(trial: Trial) -> Verdict {
 /// The command waits in a link until long after its client was told UNKNOWN.
 pub fn a_forwarded_command_arrives_late(trial: Trial) -> Verdict {
     simulate(async {
-        let cluster = with_old_value(trial, without_syncs(3)).await;
+        let cluster = with_old_value(
+            trial,
+            SimConfig {
+                unfenced: true,
+                ..without_syncs(3)
+            },
+        )
+        .await;
         stall(&cluster, [SECOND]);
         assert!(cluster.ask(SECOND, STRICT, "SET k late").await.is_error());
         sleep(Duration::from_secs(10)).await;

@@ -41,8 +41,9 @@ struct Move {
 
 impl Move {
     /// Writes `k`, and begins to drain its owner.
-    async fn begin(trial: Trial) -> Move {
+    async fn begin(trial: Trial, unfenced: bool) -> Move {
         let mut config = config(3, 1, 1);
+        config.unfenced = unfenced;
         config.options.sync_interval = Duration::from_secs(3_600);
         let cluster = trial.start(config).await;
         assert_eq!(cluster.ask(0, STRICT, "SET k v").await, Reply::ok());
@@ -76,7 +77,7 @@ impl Move {
 /// The change must wait, and the present owner must keep the partition.
 pub fn the_next_owner_cannot_pull(trial: Trial) -> Verdict {
     simulate(async {
-        let Move { cluster, next, .. } = Move::begin(trial).await;
+        let Move { cluster, next, .. } = Move::begin(trial, false).await;
         stall(&cluster, [next]);
         reads_show(&cluster, &bulk("v")).await
     })
@@ -85,7 +86,8 @@ pub fn the_next_owner_cannot_pull(trial: Trial) -> Verdict {
 /// Writes arrive all through the pull, and the former owner dies before it can give back what it has.
 pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
     simulate(async {
-        let moving = Move::begin(trial).await;
+        // A takeover would wait for the former owner to return or be removed.
+        let moving = Move::begin(trial, true).await;
         let cluster = &moving.cluster;
         let mut writes = JoinSet::new();
         while !moving.has_flipped() {
@@ -112,7 +114,7 @@ pub fn an_owner_dies_once_it_was_pulled_from(trial: Trial) -> Verdict {
 /// The former owner still reads by itself, so no write may be acknowledged without it.
 pub fn an_owner_does_not_hear_that_it_was_replaced(trial: Trial) -> Verdict {
     simulate(async {
-        let moving = Move::begin(trial).await;
+        let moving = Move::begin(trial, false).await;
         let cluster = &moving.cluster;
         let flipped = async {
             while !moving.has_flipped() {

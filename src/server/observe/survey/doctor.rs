@@ -72,7 +72,7 @@ impl fmt::Display for Finding {
 type Check = fn(&Survey) -> Vec<Finding>;
 
 /// Every check, with the message to show when it passes.
-const CHECKS: [(Check, &str); 13] = [
+const CHECKS: [(Check, &str); 14] = [
     (answers, "all nodes answer"),
     (reachability, "all nodes reach each other"),
     (layouts, "all nodes have the same layout"),
@@ -84,6 +84,7 @@ const CHECKS: [(Check, &str); 13] = [
     (limits, "enough files may be open for all clients"),
     (settings, "settings that have to be alike are"),
     (certificates, "no certificate expires within a month"),
+    (scripts, "no busy script spans coordinators"),
     (versions, "all nodes run the same version"),
     (
         repairs,
@@ -221,6 +222,23 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
     } else {
         None
     }
+}
+
+/// Such a script is correct, so this is only advice.
+fn scripts(survey: &Survey) -> Vec<Finding> {
+    const BUSY: u64 = 100;
+    let finding = |(node, own): (&SurveyedNode, &Own)| {
+        let (script, runs) = own.text("spanning_script").rsplit_once(',')?;
+        (runs.parse::<u64>().ok()? >= BUSY).then(|| Finding {
+            grade: Grade::Good,
+            what: format!(
+                "{} has run the script {script} across coordinators {runs} times",
+                node.name
+            ),
+            advice: "it would be faster if all its keys had the same {hashtag}".to_owned(),
+        })
+    };
+    survey.answered().filter_map(finding).collect()
 }
 
 fn damage(survey: &Survey) -> Vec<Finding> {

@@ -1,0 +1,119 @@
+//! Encodings that follow from a list of fields: each field in order, and before a variant its number.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
+use super::id::{ActorId, Db, NodeId, Partition, Region, Term};
+
+/// A value with an encoding of at least one byte.
+pub trait Wire: Sized {
+    /// Appends the value.
+    fn encode(&self, out: &mut BytesMut);
+
+    /// Reads what [`Wire::encode`] wrote.
+    fn decode(reader: &mut Reader) -> Decoded<Self>;
+
+    /// The value alone.
+    fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        self.encode(&mut out);
+        out.freeze()
+    }
+
+    /// Reads what [`Wire::to_bytes`] made.
+    fn from_bytes(bytes: Bytes) -> Decoded<Self> {
+        let mut reader = Reader::new(bytes);
+        let value = Self::decode(&mut reader)?;
+        reader.finish().map(|()| value)
+    }
+}
+
+/// Implements [`Wire`] for a struct or an enum from its fields, or for any type from two expressions.
+macro_rules! wire {
+    (struct $name:ident { $($field:ident),* }) => {
+        wire!($name, |it, out| { $($crate::base::wire::Wire::encode(&it.$field, out);)* },
+            |reader| $name { $($field: $crate::base::wire::Wire::decode(reader)?),* });
+    };
+    (enum $name:ident { $($number:literal => $variant:ident { $($field:ident),* },)* }) => {
+        wire!($name, |it, out| match it {
+            $($name::$variant { $($field),* } => {
+                bytes::BufMut::put_u8(out, $number);
+                $($crate::base::wire::Wire::encode($field, out);)*
+            })*
+        }, |reader| match reader.u8()? {
+            $($number => $name::$variant { $($field: $crate::base::wire::Wire::decode(reader)?),* },)*
+            _ => return Err($crate::base::codec::DecodeError::Unknown(stringify!($name))),
+        });
+    };
+    ($name:ty, |$it:ident, $out:ident| $encode:expr, |$reader:ident| $decode:expr) => {
+        impl $crate::base::wire::Wire for $name {
+            fn encode(&self, $out: &mut bytes::BytesMut) {
+                let $it = self;
+                $encode
+            }
+
+            fn decode($reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<Self> {
+                let value = $decode;
+                Ok(value)
+            }
+        }
+    };
+}
+pub(crate) use wire;
+
+wire!(bool, |it, out| out.put_u8((*it).into()), |reader| reader
+    .u8()?
+    != 0);
+wire!(u64, |it, out| put_varint(out, *it), |reader| reader
+    .varint()?);
+wire!(usize, |it, out| put_varint(out, *it as u64), |reader| {
+    usize::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("size"))?
+});
+wire!(u128, |it, out| out.put_u128(*it), |reader| reader.u128()?);
+wire!(Bytes, |it, out| put_bytes(out, it), |reader| reader
+    .bytes()?);
+wire!(Db, |it, out| out.put_u8(it.0), |reader| Db(reader.u8()?));
+wire!(Partition, |it, out| out.put_u16(it.0), |reader| Partition(
+    reader.u16()?
+));
+wire!(NodeId, |it, out| out.put_u64(it.0), |reader| NodeId(
+    reader.u64()?
+));
+wire!(ActorId, |it, out| out.put_u64(it.0), |reader| ActorId(
+    reader.u64()?
+));
+wire!(struct Region { db, partition });
+wire!(struct Term { number, node });
+
+impl<T: Wire> Wire for Vec<T> {
+    fn encode(&self, out: &mut BytesMut) {
+        self.len().encode(out);
+        self.iter().for_each(|item| item.encode(out));
+    }
+
+    fn decode(reader: &mut Reader) -> Decoded<Self> {
+        (0..reader.count()?).map(|_| T::decode(reader)).collect()
+    }
+}
+
+impl<T: Wire> Wire for Option<T> {
+    fn encode(&self, out: &mut BytesMut) {
+        self.is_some().encode(out);
+        self.iter().for_each(|value| value.encode(out));
+    }
+
+    fn decode(reader: &mut Reader) -> Decoded<Self> {
+        bool::decode(reader)?.then(|| T::decode(reader)).transpose()
+    }
+}
+
+impl<A: Wire, B: Wire> Wire for (A, B) {
+    fn encode(&self, out: &mut BytesMut) {
+        self.0.encode(out);
+        self.1.encode(out);
+    }
+
+    fn decode(reader: &mut Reader) -> Decoded<Self> {
+        Ok((A::decode(reader)?, B::decode(reader)?))
+    }
+}

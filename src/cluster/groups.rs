@@ -1,0 +1,76 @@
+//! Groups: the partitions that have the same owners. One node coordinates a whole group, so that a step within it needs one
+//! round trip. In a cluster of at most N members that is every step.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use super::member::{SPREADS_COORDINATORS, STEPS};
+use super::view::Standing;
+use crate::base::id::{NodeId, Partition};
+use crate::ring::Ring;
+
+type Owners = SmallVec<[NodeId; 4]>;
+
+/// Decides in which order the owners of a partition become its coordinator.
+pub(super) struct Succession {
+    /// The places of the layout's members, by name; empty if the order is that of the ring.
+    ranks: BTreeMap<NodeId, usize>,
+}
+
+impl Succession {
+    pub fn new(ring: &Ring, nodes: &BTreeMap<NodeId, Standing>) -> Succession {
+        let keeps_ring_order = |Standing { member, .. }: &Standing| {
+            member.features & (STEPS | SPREADS_COORDINATORS) != STEPS || member.cluster_port > 0
+        };
+        // A database with a lower N belongs to the first owners on the ring.
+        let mut members = Vec::new();
+        if ring.dbs_with_own_n().is_empty() && !nodes.values().any(keeps_ring_order) {
+            members.extend(ring.preference(Partition(0)));
+        }
+        members.sort_by_key(|id| (nodes.get(id).map(|it| &it.member.name), *id));
+        Succession {
+            ranks: members.into_iter().zip(0..).collect(),
+        }
+    }
+
+    /// With all members in a circle, the owners in its order, from the one after the widest gap. That favours no member.
+    pub fn of(&self, owners: &[NodeId]) -> Owners {
+        let mut owners = Owners::from_slice(owners);
+        let (count, members) = (owners.len(), self.ranks.len());
+        if members > 0 {
+            let rank = |id: &NodeId| self.ranks.get(id).copied().unwrap_or(0);
+            owners.sort_by_key(rank);
+            let gap = |at: usize| {
+                (members + rank(&owners[at % count]) - rank(&owners[(at + count - 1) % count]))
+                    % members
+            };
+            let gaps_from = |first: &usize| {
+                (*first..first + count)
+                    .map(gap)
+                    .collect::<SmallVec<[usize; 4]>>()
+            };
+            let first = (0..count).rev().max_by_key(gaps_from);
+            owners.rotate_left(first.unwrap_or(0));
+        }
+        owners
+    }
+}
+
+/// For each partition the first one that has the same owners, and the same pending owners, in every database.
+pub(super) fn groups(ring: &Ring, pending: &BTreeMap<Partition, Vec<NodeId>>) -> Vec<Partition> {
+    let set = |owners: &[NodeId]| {
+        let mut owners = Owners::from_slice(owners);
+        if ring.dbs_with_own_n().is_empty() {
+            owners.sort_unstable();
+        }
+        owners
+    };
+    let mut firsts = BTreeMap::new();
+    let group = |at| {
+        *firsts
+            .entry((set(ring.owners(at)), pending.get(&at).map(|it| set(it))))
+            .or_insert(at)
+    };
+    ring.partitions().iter().map(group).collect()
+}

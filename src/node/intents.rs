@@ -1,0 +1,155 @@
+//! Intents that this node holds as an owner: it applies them when their coordinator reports the outcome, and asks for the outcome
+//! of those that stay. See rule 17 (intents).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::{FutureExt, join_all};
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant, timeout};
+
+use super::Node;
+use super::answer::{Answer, now, refused};
+use crate::base::headroom::HEADROOM;
+use crate::base::id::NodeId;
+use crate::model::Delta;
+use crate::model::intent::{Intent, Part};
+use crate::peer::{Request, Response, StepRequest, StepResponse};
+use crate::replication::step::{self, acceptor, verdict};
+
+/// The pause between two checks for intents that stay: while keys are locked for one, and otherwise.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
+
+/// The intents that a task is concluding.
+#[derive(Default)]
+pub(super) struct Concluding(Mutex<BTreeSet<Part>>);
+
+/// Answers [`Request::Step`].
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Answer {
+    let StepRequest::Conclude { id, committed } = request else {
+        let transfers = node.coordinator.transfers.clone();
+        let send = move |response: StepResponse| {
+            transfers.to_answer(from, response.region(), Response::Step(Box::new(response)))
+        };
+        return acceptor::answer(&node.coordinator, from, request)
+            .map(send)
+            .boxed();
+    };
+    let done = || Response::Step(Box::new(StepResponse::Done));
+    let Some(intent) = node.replica().intents().get(&id) else {
+        return now(done());
+    };
+    // Polled once here, so that a small intent is applied before the next request.
+    let mut concluding = conclude(node.clone(), from, intent, committed).boxed();
+    if (&mut concluding).now_or_never().is_none() {
+        node.env.spawn(concluding);
+    }
+    now(done())
+}
+
+/// Finds the outcome of intents whose coordinator has not reported it.
+pub(super) async fn settle_loop(node: Arc<Node>) {
+    let (mut since, asking) = (
+        BTreeMap::<Part, Instant>::new(),
+        Arc::new(Concluding::default()),
+    );
+    while !node.is_stopping() {
+        let (steps, now) = (&node.coordinator.steps, Instant::now());
+        let (before, mut pause) = (std::mem::take(&mut since), PAUSES.1);
+        for intent in node.replica().intents().all() {
+            let first_seen = *since
+                .entry(intent.id)
+                .or_insert(*before.get(&intent.id).unwrap_or(&now));
+            let is_awaited = steps.awaits(&intent);
+            if is_awaited && now < first_seen + node.options.failure_timeout {
+                pause = PAUSES.0;
+            }
+            let is_due = is_awaited || now >= first_seen + node.options.peer_timeout / 2;
+            if is_due && !node.liveness.is_looking_around() && asking.0.lock().insert(intent.id) {
+                let (this, asking, id) = (node.clone(), asking.clone(), intent.id);
+                node.env.spawn(Box::pin(
+                    settle(this, intent).map(move |()| _ = asking.0.lock().remove(&id)),
+                ));
+            }
+        }
+        let _ = timeout(pause, steps.until_awaited()).await;
+    }
+}
+
+async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
+    if !node.coordinator.steps.is_proposing(&intent)
+        && let Some(committed) = verdict::outcome(&node.coordinator, &intent.step()).await
+    {
+        let source = node
+            .coordinator
+            .view
+            .load()
+            .coordinator(intent.id.region.partition);
+        conclude(node.clone(), source.unwrap_or(node.me), intent, committed).await;
+    }
+}
+
+/// Applies an intent if it has `committed`, and removes it. Rows that it builds on are fetched from `source` if they are missing.
+async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committed: bool) {
+    if !node.concluding.0.lock().insert(intent.id) {
+        return;
+    }
+    let coordinator = &node.coordinator;
+    let applying = async {
+        match acceptor::deltas_of(coordinator, &intent).await {
+            Ok(deltas) => apply(&node, source, deltas).await,
+            Err(_) => false,
+        }
+    };
+    let is_done = match intent
+        .pieces
+        .last()
+        .filter(|body| body.large().is_some() && HEADROOM.is_limited())
+    {
+        _ if !committed => true,
+        Some(body) => {
+            Box::pin(
+                coordinator
+                    .transfers
+                    .turnstile
+                    .pass_bytes(body.len(), applying),
+            )
+            .await
+        }
+        None => applying.await,
+    };
+    // An intent that stays is concluded again later.
+    if is_done {
+        let _ = step::forget(coordinator, &intent, committed);
+    }
+    node.concluding.0.lock().remove(&intent.id);
+}
+
+/// Returns whether all deltas are applied.
+async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
+    let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
+    deltas
+        .chunks(16)
+        .for_each(|some| node.replica().look_at_deltas(some.iter()));
+    for delta in deltas {
+        let request = Request::Apply {
+            delta,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
+        if !node.may_apply_at_once(&request) {
+            later.push(node.answer(source, request));
+            continue;
+        }
+        match node.apply_delta(&request, now_ms) {
+            Ok(applied) if applied.needs_only_its_commit() => {}
+            Ok(applied) => later.push(node.acknowledge(source, applied)),
+            Err(fault) => later.push(now(refused(fault))),
+        }
+    }
+    join_all(later)
+        .await
+        .iter()
+        .all(|it| matches!(it, Response::Done | Response::NonVoting))
+}

@@ -1,0 +1,260 @@
+//! The intents and fences that this replica has accepted. See rule 17 (intents) and rule 18 (fences).
+//!
+//! An intent usually lives for one round trip. Its record takes the lowest free number, so that the store keeps overwriting a
+//! few rows and collects no tombstones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
+
+use super::{Intake, IntakeGate, Pages, TermTable};
+use crate::base::codec::DecodeError;
+use crate::base::id::{Partition, Region, Term};
+use crate::base::wire::Wire;
+use crate::model::Fault;
+use crate::model::intent::{Fence, Intent, Part};
+use crate::storage::{Change, Space, Store, StoreError, Ticket};
+
+/// The keys of fences and intents in [`Space::Node`].
+pub const STEP_KEYS: std::ops::Range<&[u8]> = FENCES..b"stepj";
+const FENCES: &[u8] = b"stepf";
+const INTENTS: &[u8] = b"stepi";
+
+/// Why an intent or a fence was not accepted.
+#[derive(Debug)]
+pub enum Rejection {
+    /// These later terms are known.
+    Deposed(Vec<(Partition, Term)>),
+    /// The store takes no writes.
+    Fault(Fault),
+}
+
+/// The stored intents and fences, all of which are in memory too.
+pub struct IntentLog {
+    state: Mutex<State>,
+    terms: Arc<TermTable>,
+    pages: Arc<Pages>,
+    intake: Arc<IntakeGate>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Each with the number of its record.
+    intents: BTreeMap<Part, (u64, Arc<Intent>)>,
+    fences: BTreeMap<Region, Fence>,
+    free: BTreeSet<u64>,
+    highest: u64,
+}
+
+impl IntentLog {
+    pub(super) fn open(
+        store: &dyn Store,
+        terms: Arc<TermTable>,
+        pages: Arc<Pages>,
+        intake: Arc<IntakeGate>,
+    ) -> Result<IntentLog, StoreError> {
+        let damaged =
+            |_: DecodeError| StoreError::Damaged("an intent or a fence cannot be decoded".into());
+        let mut state = State::default();
+        for (key, record) in store.range(Space::Node, STEP_KEYS.start, STEP_KEYS.end, usize::MAX)? {
+            let name = key.slice(FENCES.len().min(key.len())..);
+            if key.starts_with(FENCES) {
+                let fence = Fence::from_bytes(record).map_err(damaged)?;
+                state
+                    .fences
+                    .insert(Region::from_bytes(name).map_err(damaged)?, fence);
+            } else {
+                let number = u64::from_bytes(name).map_err(damaged)?;
+                let mut intent = Intent::from_bytes(record).map_err(damaged)?;
+                pages.open_pieces(&mut intent.pieces);
+                state.highest = state.highest.max(number);
+                state.intents.insert(intent.id, (number, Arc::new(intent)));
+            }
+        }
+        Ok(IntentLog {
+            state: Mutex::new(state),
+            terms,
+            pages,
+            intake,
+        })
+    }
+
+    /// Stores a coordinator's intent, unless a later term is known for one of its parts.
+    pub fn accept(&self, intent: Arc<Intent>) -> Result<Ticket, Rejection> {
+        // A successor reads the intents after its grant, under this lock: so it sees this one, or this sees its term.
+        let mut state = self.state.lock();
+        self.check_terms(
+            intent
+                .parts()
+                .map(|part| (part.region.partition, part.term)),
+        )?;
+        self.store(&mut state, [intent], Vec::new())
+            .map_err(Rejection::Fault)
+    }
+
+    /// Stores a coordinator's fences with the intents that they keep, unless a later term is known.
+    pub fn accept_fences(
+        &self,
+        fences: Vec<(Region, Fence)>,
+        intents: Vec<Intent>,
+    ) -> Result<Ticket, Rejection> {
+        let mut state = self.state.lock();
+        self.check_terms(
+            fences
+                .iter()
+                .map(|(region, fence)| (region.partition, fence.term)),
+        )?;
+        self.store(&mut state, intents.into_iter().map(Arc::new), fences)
+            .map_err(Rejection::Fault)
+    }
+
+    /// Adds what another replica has accepted.
+    pub fn merge(
+        &self,
+        fences: Vec<(Region, Fence)>,
+        intents: Vec<Intent>,
+    ) -> Result<Ticket, Fault> {
+        self.store(
+            &mut self.state.lock(),
+            intents.into_iter().map(Arc::new),
+            fences,
+        )
+    }
+
+    /// Removes an intent whose deltas are applied, or whose step is aborted. Returns whether it was there.
+    pub fn remove(&self, id: &Part) -> Result<bool, Fault> {
+        self.intake.check_takes(Intake::Removals)?;
+        let mut state = self.state.lock();
+        let Some((number, intent)) = state.intents.get(id).cloned() else {
+            return Ok(false);
+        };
+        let ticket = self
+            .intake
+            .submit([Change::remove(Space::Node, key(INTENTS, &number))], &[])?;
+        self.pages.release_pieces(&intent.pieces, ticket);
+        state.intents.remove(id);
+        state.free.insert(number);
+        Ok(true)
+    }
+
+    /// The intent with this id.
+    pub fn get(&self, id: &Part) -> Option<Arc<Intent>> {
+        self.state
+            .lock()
+            .intents
+            .get(id)
+            .map(|(_, intent)| intent.clone())
+    }
+
+    /// All intents.
+    pub fn all(&self) -> Vec<Arc<Intent>> {
+        self.state
+            .lock()
+            .intents
+            .values()
+            .map(|(_, intent)| intent.clone())
+            .collect()
+    }
+
+    /// The fences of some regions, and the intents with a part in one, at one moment.
+    pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
+        let state = self.state.lock();
+        let fences = state
+            .fences
+            .iter()
+            .filter(|(region, _)| is_wanted(**region));
+        let intents = state.intents.values().map(|(_, intent)| &**intent);
+        (
+            fences
+                .map(|(region, fence)| (*region, fence.clone()))
+                .collect(),
+            intents
+                .filter(|it| it.parts().any(|part| is_wanted(part.region)))
+                .cloned()
+                .collect(),
+        )
+    }
+
+    /// The latest fence of a region that this replica has.
+    pub fn fence(&self, region: Region) -> Option<Fence> {
+        self.state.lock().fences.get(&region).cloned()
+    }
+
+    fn check_terms(&self, terms: impl Iterator<Item = (Partition, Term)>) -> Result<(), Rejection> {
+        let mut later = Vec::new();
+        for (partition, term) in terms {
+            let known = self.terms.latest(partition);
+            if known > term {
+                later.push((partition, known));
+            } else if known < term {
+                self.terms
+                    .adopt(partition, term)
+                    .map_err(Rejection::Fault)?;
+            }
+        }
+        if later.is_empty() {
+            Ok(())
+        } else {
+            Err(Rejection::Deposed(later))
+        }
+    }
+
+    /// Intents come first, so that no crash leaves a fence without the intents that it keeps.
+    fn store(
+        &self,
+        state: &mut State,
+        intents: impl IntoIterator<Item = Arc<Intent>>,
+        mut fences: Vec<(Region, Fence)>,
+    ) -> Result<Ticket, Fault> {
+        self.intake.check_takes(Intake::Removals)?;
+        for intent in intents {
+            if state.intents.contains_key(&intent.id) {
+                continue;
+            }
+            let number = state.free.pop_first().unwrap_or(state.highest + 1);
+            state.highest = state.highest.max(number);
+            let record = Change::put(Space::Node, key(INTENTS, &number), self.record_of(&intent)?);
+            self.intake.submit([record], &[])?;
+            state.intents.insert(intent.id, (number, intent));
+        }
+        fences.retain(|(region, fence)| {
+            state
+                .fences
+                .get(region)
+                .is_none_or(|known| known.term < fence.term)
+        });
+        if !fences.is_empty() {
+            let record = |(region, fence): &(Region, Fence)| {
+                Change::put(Space::Node, key(FENCES, region), fence.to_bytes())
+            };
+            self.intake.submit(fences.iter().map(record), &[])?;
+            state.fences.extend(fences);
+        }
+        Ok(self.intake.last_submitted())
+    }
+
+    fn record_of(&self, intent: &Intent) -> Result<Bytes, Fault> {
+        if intent.is_large() {
+            let pieces = self.pages.keep_pieces(&intent.pieces)?;
+            return Ok(Intent {
+                pieces,
+                ..intent.clone()
+            }
+            .to_bytes());
+        }
+        let bytes: usize = intent.pieces.iter().map(|piece| piece.len()).sum();
+        let parts = 2 + intent.further.len() + intent.elsewhere.len();
+        let mut record = BytesMut::with_capacity(bytes + intent.replies.len() + 28 * parts);
+        intent.encode(&mut record);
+        Ok(record.freeze())
+    }
+}
+
+fn key(prefix: &[u8], name: &impl Wire) -> Bytes {
+    let mut key = BytesMut::with_capacity(16);
+    key.extend_from_slice(prefix);
+    name.encode(&mut key);
+    key.freeze()
+}

@@ -1,0 +1,120 @@
+//! Steps that are evaluated now and applied once their owners have accepted them. Evaluating issues dots, and changes no row.
+//! The dots of a step that is aborted stay a gap in every clock. See rule 17 (intents).
+
+use std::cell::RefCell;
+
+use super::StepScope;
+use crate::base::id::Region;
+use crate::causality::{Dot, Moment};
+use crate::model::intent::{DotSource, KeyId, delta_of, mark};
+use crate::model::{Delta, Draft, Fault, KeySet};
+use crate::replica::cache::row_cache::RegionRows;
+use crate::replica::region::RegionState;
+use crate::replica::{Intake, Replica};
+
+impl Replica {
+    /// Runs `change` over a draft of any keys, and adds the keys that it uses to `used`. Unless it changes nothing, returns a
+    /// delta with its last dot for each region that it holds. `change` may be started over.
+    pub fn draft_step<T, E: From<Fault>>(
+        &self,
+        scope: StepScope,
+        used: &RefCell<Vec<KeyId>>,
+        mut change: impl FnMut(&mut Draft) -> Result<T, E>,
+    ) -> Result<(T, Vec<(Dot, Delta)>), E> {
+        let (db, databases, now) = (scope.db, scope.databases, scope.now);
+        self.holding(scope, Some(used), |held| {
+            loop {
+                let (answer, mut changes) =
+                    self.evaluate(held, (db, databases, now()), &mut change)?;
+                if changes.is_empty() {
+                    return Ok((answer, Vec::new()));
+                }
+                self.admit_step(held, &changes)?;
+                for (region, state) in &held.states {
+                    let unchanged = || (Default::default(), state.counter);
+                    mark(
+                        state.dot(0).actor,
+                        changes.entry(*region).or_insert_with(unchanged),
+                    );
+                }
+                if !held.take_dots(&changes) {
+                    continue;
+                }
+                let mut deltas = Vec::with_capacity(changes.len());
+                for ((region, state), (changed, counter)) in
+                    held.states.iter_mut().zip(changes.values())
+                {
+                    let delta = delta_of(*region, state.dot(state.counter + 1), changed);
+                    deltas.push((self.issue_until(state, *counter)?, delta));
+                }
+                return Ok((answer, deltas));
+            }
+        })
+    }
+
+    /// The delta that clears a region, with its dot; `None` if nothing was ever written there.
+    pub fn draft_clear(&self, region: Region) -> Result<Option<(Dot, Delta)>, Fault> {
+        let state = self.regions.existing_for(region, &KeySet::all)?;
+        let Some(mut state) = state.filter(|state| !state.clock.is_empty()) else {
+            return Ok(None);
+        };
+        let counter = state.counter + 1;
+        let dot = self.issue_until(&mut state, counter)?;
+        Ok(Some((
+            dot,
+            Delta {
+                clear: Some(state.clock.clone()),
+                first: Some(dot),
+                ..Delta::new(region)
+            },
+        )))
+    }
+
+    /// Reads the rows of one key for a draft on another node.
+    pub fn read_rows<T>(
+        &self,
+        key: KeyId,
+        read: impl FnOnce(&mut RegionRows) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        self.intake.check_sound()?;
+        let state = self
+            .regions
+            .lock_for(key.region(self.partitions), &|| KeySet::from_iter([key.1]))?;
+        read(&mut self.rows(&state))
+    }
+
+    /// Issues `count` dots of a region to a draft on another node.
+    pub fn reserve_dots(&self, region: Region, count: u64) -> Result<DotSource, Fault> {
+        let mut state = self.regions.lock_for(region, &KeySet::default)?;
+        let last = state.dot(state.counter);
+        if count > 0 {
+            self.issue_until(&mut state, last.counter.saturating_add(count))?;
+        }
+        Ok(DotSource {
+            last,
+            forgot: state.forgot,
+            clock: state.clock.clone(),
+        })
+    }
+
+    /// Extends no counter share of a region from now on, because a step of unknown outcome may have. See rule 3 (counters).
+    pub fn close_shares(&self, region: Region) {
+        if let Some(mut state) = self.regions.existing_beside(region) {
+            (state.forgot, state.noted) = (state.counter, true);
+        }
+    }
+
+    /// The time and stamp for a new draft.
+    pub fn moment(&self, now: u64) -> Moment {
+        self.stamps.tick(now)
+    }
+
+    fn issue_until(&self, state: &mut RegionState, counter: u64) -> Result<Dot, Fault> {
+        self.intake.check_takes(Intake::Removals)?;
+        let last = state.dot(counter);
+        self.identity.cover(last.actor, counter)?;
+        // The record must have the counter at a clean stop, even if the clock never gains these dots.
+        (state.counter, state.noted) = (counter, true);
+        Ok(last)
+    }
+}

@@ -1,0 +1,206 @@
+//! Answers to the requests of steps, and an owner's side of replicating them.
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+use tokio::time::Instant;
+
+pub use super::calls::deltas_of;
+use super::calls::{self, Pending};
+use super::{participant, resend, takeover, verdict};
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::wire::Wire;
+use crate::metrics;
+use crate::model::intent::Intent;
+use crate::peer::{Gathered, StepRequest, StepResponse};
+use crate::replica::Rejection;
+use crate::replication::Coordinator;
+use crate::storage::Ticket;
+
+/// Answers a request of a peer, or of this node. It takes effect before this returns, unless it has pieces to fetch.
+pub fn answer(coordinator: &Arc<Coordinator>, from: NodeId, mut request: StepRequest) -> Pending {
+    let intents = request.intents_mut();
+    if !intents.iter().all(|intent| is_valid(coordinator, intent)) {
+        return now(StepResponse::Declined);
+    }
+    if intents
+        .iter()
+        .flat_map(|it| &it.pieces)
+        .all(|piece| piece.is_at_hand())
+    {
+        return answer_whole(coordinator, from, request);
+    }
+    let coordinator = coordinator.clone();
+    Box::pin(async move {
+        if !calls::fetch(&coordinator, from, request.intents_mut()).await {
+            return StepResponse::Declined;
+        }
+        answer_whole(&coordinator, from, request).await
+    })
+}
+
+/// Whether all regions of a peer's intent exist here.
+pub(super) fn is_valid(coordinator: &Coordinator, intent: &Intent) -> bool {
+    intent
+        .parts()
+        .chain(&intent.elsewhere)
+        .all(|part| coordinator.replica.knows(part.region))
+}
+
+fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepRequest) -> Pending {
+    let (replica, this) = (&coordinator.replica, coordinator.clone());
+    match request {
+        StepRequest::Accept { intent } => {
+            let (began, intent) = (Instant::now(), Arc::new(intent));
+            let terms = intent
+                .parts()
+                .map(|part| (part.region.partition, part.term));
+            let answer = acknowledge(coordinator, replica.intents().accept(intent.clone()), terms);
+            answer
+                .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
+                .boxed()
+        }
+        StepRequest::Fence { fences, intents } if fences.iter().all(|it| replica.knows(it.0)) => {
+            let terms: Vec<_> = fences
+                .iter()
+                .map(|(region, fence)| (region.partition, fence.term))
+                .collect();
+            acknowledge(
+                coordinator,
+                replica.intents().accept_fences(fences, intents),
+                terms.into_iter(),
+            )
+        }
+        StepRequest::Gather { db, claims } => Box::pin(async move {
+            gather(&this, from, db, claims)
+                .await
+                .unwrap_or(StepResponse::Declined)
+        }),
+        StepRequest::Judge { parts } if parts.iter().all(|it| replica.knows(it.region)) => {
+            Box::pin(async move {
+                StepResponse::Judged {
+                    verdict: verdict::judge(&this, &parts).await,
+                }
+            })
+        }
+        StepRequest::Supersede { region, term } if replica.knows(region) => {
+            Box::pin(async move { done_if(takeover::supersede(&this, region, term).await) })
+        }
+        StepRequest::Recall { attempt } => now(resend::recall_here(coordinator, attempt)),
+        StepRequest::Participate {
+            runner,
+            step,
+            action,
+        } => participant::act(coordinator, (runner, step), action),
+        StepRequest::IsRunning { step } => now(done_if(coordinator.steps.running.has(step))),
+        StepRequest::Relay { to, request } => Box::pin(async move {
+            relay(&this, (from, to), request)
+                .await
+                .unwrap_or(StepResponse::Declined)
+        }),
+        // The node applies what is concluded.
+        _ => now(StepResponse::Declined),
+    }
+}
+
+/// Acknowledges what was accepted once it is stored, and no other node reads under a lease. See rule 14 (read leases).
+fn acknowledge(
+    coordinator: &Coordinator,
+    accepted: Result<Ticket, Rejection>,
+    terms: impl Iterator<Item = (Partition, Term)>,
+) -> Pending {
+    let stored = match accepted {
+        Ok(ticket) => calls::stored(coordinator, ticket),
+        Err(Rejection::Deposed(terms)) => return now(StepResponse::Deposed { terms }),
+        Err(Rejection::Fault(_)) => return now(StepResponse::Declined),
+    };
+    let leases = coordinator.given_leases.clone();
+    let forbidden: Vec<_> = terms
+        .filter(|(partition, term)| leases.forbids(*partition, *term))
+        .collect();
+    if forbidden.is_empty() {
+        return stored.boxed();
+    }
+    Box::pin(async move {
+        leases.outlast(&forbidden).await;
+        stored.await
+    })
+}
+
+/// Grants terms, then reads intents, then rows: an intent is removed only after its deltas are applied.
+async fn gather(
+    coordinator: &Coordinator,
+    from: NodeId,
+    db: Option<Db>,
+    claims: Vec<(Partition, Term)>,
+) -> Option<StepResponse> {
+    let replica = &coordinator.replica;
+    let (terms, _) = replica.terms().grant(&claims).ok()?;
+    if db.is_some() && terms != claims {
+        return Some(StepResponse::Deposed { terms });
+    }
+    let partitions: BTreeSet<Partition> = terms.iter().map(|(partition, _)| *partition).collect();
+    let is_wanted = |region: Region| {
+        db.is_none_or(|db| db == region.db) && partitions.contains(&region.partition)
+    };
+    let votes = !replica.identity().is_amnesiac();
+    let (fences, mut intents) = replica.intents().of(is_wanted);
+    calls::lend(coordinator, from, &mut intents).ok()?;
+    let mut digests = Vec::new();
+    for region in replica
+        .regions()
+        .filter(|region| db.is_some() && is_wanted(*region))
+        .collect::<Vec<_>>()
+    {
+        takeover::await_region(coordinator, region).await;
+        digests.push((region, replica.digest(region)));
+    }
+    replica
+        .committer()
+        .wait(replica.committer().last())
+        .await
+        .ok()?;
+    Some(StepResponse::Gathered {
+        gathered: Gathered {
+            votes,
+            fences,
+            intents,
+            digests,
+        },
+    })
+}
+
+async fn relay(
+    coordinator: &Arc<Coordinator>,
+    (from, to): (NodeId, NodeId),
+    request: bytes::Bytes,
+) -> Option<StepResponse> {
+    let mut request = StepRequest::from_bytes(request).ok()?;
+    // The pieces of a gathered intent would be lent to this node, and not to the sender.
+    let may_pass = !matches!(
+        request,
+        StepRequest::Relay { .. } | StepRequest::Gather { .. }
+    ) && coordinator.view.load().is_live(to)
+        && request
+            .intents_mut()
+            .iter()
+            .all(|intent| is_valid(coordinator, intent));
+    if !may_pass || !calls::fetch(coordinator, from, request.intents_mut()).await {
+        return None;
+    }
+    Some(calls::call(coordinator, to, request).await)
+}
+
+pub(super) fn done_if(is_done: bool) -> StepResponse {
+    if is_done {
+        StepResponse::Done
+    } else {
+        StepResponse::Declined
+    }
+}
+
+pub(super) fn now(response: StepResponse) -> Pending {
+    ready(response).boxed()
+}

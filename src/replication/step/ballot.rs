@@ -1,0 +1,544 @@
+//! A coordinator's side of replicating a step: it proposes the intents, and applies them once the step has committed.
+//!
+//! A part is chosen when a majority of its owners has stored it. If that is not certain, the coordinator gives up its fence, and
+//! the next [takeover](super::takeover) decides. See rule 17 (intents).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, FutureExt, join_all};
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep};
+
+use super::calls::{self, call};
+use super::{PAUSE, TIMEOUTS, forget, verdict};
+use crate::base::budget::COUNTED_FROM;
+use crate::base::id::{NodeId, Region};
+use crate::cluster::ClusterView;
+use crate::commands::core::session::Quorum;
+use crate::metrics::{self, Acknowledged};
+use crate::model::intent::{Intent, Part};
+use crate::model::{Delta, Fault};
+use crate::peer::{Request, StepRequest, StepResponse};
+use crate::replica::Rejection;
+use crate::replication::trace::{self, Step};
+use crate::replication::write::WriteError;
+use crate::replication::write::fan_out::Nodes;
+use crate::replication::{Coordinator, Finished, Need};
+
+/// The parts that this node has proposed or is about to, by the first of each ballot, and whether they are chosen.
+#[derive(Default)]
+pub(super) struct Ballots(Mutex<BTreeMap<Part, (Vec<Part>, bool)>>);
+
+impl Ballots {
+    /// Whether a part is chosen, if its ballot is open.
+    pub fn is_chosen(&self, part: &Part) -> Option<bool> {
+        let open = self.0.lock();
+        open.values()
+            .find(|(parts, _)| parts.binary_search(part).is_ok())
+            .map(|(_, chosen)| *chosen)
+    }
+}
+
+/// Why a step is not known to have committed.
+pub(super) enum Failure {
+    /// It never will, and may be run again.
+    Aborted,
+    /// It never will, because this node's store has refused it.
+    Fault(Fault),
+    /// It may have.
+    Unknown(WriteError),
+}
+
+/// This node's parts of a step. Dropped before it is concluded, it leaves them to a takeover.
+pub(super) struct Ballot {
+    coordinator: Arc<Coordinator>,
+    first: Option<Part>,
+    proposals: Vec<Proposal>,
+    is_undecided: bool,
+    began: Instant,
+    /// How many commands it stands for.
+    commands: usize,
+}
+
+/// An intent on its way to the owners.
+struct Proposal {
+    intent: Arc<Intent>,
+    /// Empty until they are decoded.
+    deltas: Vec<Delta>,
+    /// Also keeps a change of owners waiting.
+    view: Arc<ClusterView>,
+    /// One region for each set of owners. There are several only if the runner has another layout.
+    regions: SmallVec<[Region; 1]>,
+    answers: FuturesUnordered<BoxFuture<'static, (NodeId, StepResponse)>>,
+    asked: Nodes,
+    answered: Nodes,
+    stored: Nodes,
+}
+
+/// The reply to a write whose outcome is not known.
+pub(super) fn unknown(why: &WriteError) -> Finished {
+    metrics::UNKNOWN_OUTCOMES.increment();
+    Finished::unknown(why)
+}
+
+/// Makes an intent for each set of owners, of deltas of a step that has `all` these parts.
+pub(super) fn pack(
+    coordinator: &Coordinator,
+    deltas: Vec<(Part, Delta)>,
+    all: &[Part],
+    replies: &Bytes,
+) -> Result<Vec<(Intent, Vec<Delta>)>, Fault> {
+    let (view, pages) = (coordinator.view.load(), coordinator.replica.pages());
+    let is_large = deltas
+        .iter()
+        .any(|(_, delta)| coordinator.transfers.is_large(delta));
+    let _under_way = deltas.first().filter(|_| is_large).map(|(part, _)| {
+        coordinator.env.step_aside();
+        coordinator.progress.begin(part.region)
+    });
+    let mut groups = BTreeMap::<_, (Vec<Part>, Vec<Delta>)>::new();
+    for (part, delta) in deltas {
+        groups
+            .entry(view.owner_set(part.region))
+            .or_default()
+            .extend([(part, delta)]);
+    }
+    let intent = |(mut parts, mut deltas): (Vec<Part>, Vec<Delta>)| {
+        let is_elsewhere =
+            |part: &&Part| parts.len() < all.len() && parts.binary_search(part).is_err();
+        let elsewhere = all.iter().filter(is_elsewhere).copied().collect();
+        let pieces = pages.pieces_of(&mut deltas)?;
+        Ok((
+            Intent {
+                id: parts.remove(0),
+                further: parts,
+                elsewhere,
+                replies: replies.clone(),
+                pieces,
+            },
+            deltas,
+        ))
+    };
+    groups.into_values().map(intent).collect()
+}
+
+/// Commits and applies a step whose parts, in ascending order, are all this node's.
+pub(super) async fn commit(
+    coordinator: &Arc<Coordinator>,
+    deltas: Vec<(Part, Delta)>,
+    replies: Bytes,
+    commands: usize,
+) -> Result<Ballot, Failure> {
+    let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
+    let intents = pack(coordinator, deltas, &parts, &replies).map_err(Failure::Fault)?;
+    let mut ballot = Ballot::open(coordinator, parts);
+    ballot.commands = commands;
+    let committed = match ballot.propose(intents).await {
+        Err(Failure::Unknown(why)) => Box::pin(ballot.await_outcome())
+            .await
+            .ok_or(Failure::Unknown(why))?,
+        proposed => proposed.map(|()| true)?,
+    };
+    ballot.conclude(committed).await;
+    committed.then_some(ballot).ok_or(Failure::Aborted)
+}
+
+impl Ballot {
+    /// Announces parts, in ascending order, before any other node learns of them.
+    pub fn open(coordinator: &Arc<Coordinator>, parts: Vec<Part>) -> Ballot {
+        let first = parts.first().copied();
+        if let Some(first) = first {
+            coordinator
+                .steps
+                .ballots
+                .0
+                .lock()
+                .insert(first, (parts, false));
+        }
+        Ballot {
+            coordinator: coordinator.clone(),
+            first,
+            proposals: Vec::new(),
+            is_undecided: false,
+            began: Instant::now(),
+            commands: 1,
+        }
+    }
+
+    /// Has the owners store the intents, and returns once all are chosen.
+    pub async fn propose(&mut self, intents: Vec<(Intent, Vec<Delta>)>) -> Result<(), Failure> {
+        let coordinator = self.coordinator.clone();
+        for (intent, deltas) in intents {
+            // A part that was stored nowhere is never chosen.
+            let failure = match Proposal::begin(&coordinator, intent, deltas) {
+                Ok(proposal) => {
+                    self.proposals.push(proposal);
+                    continue;
+                }
+                Err(Rejection::Deposed(_)) => Failure::Aborted,
+                Err(Rejection::Fault(fault)) => Failure::Fault(fault),
+            };
+            self.conclude(false).await;
+            return Err(failure);
+        }
+        self.is_undecided = true;
+        let deadline = Instant::now() + coordinator.timeout;
+        for proposal in &mut self.proposals {
+            if !proposal
+                .collect(&coordinator, deadline, Proposal::is_chosen)
+                .await
+            {
+                let need = proposal.view.ring.owner_count(proposal.intent.id.region) / 2 + 1;
+                let why = WriteError::FewAcks {
+                    have: proposal.stored.len(),
+                    need,
+                };
+                self.resign();
+                return Err(Failure::Unknown(why));
+            }
+        }
+        if let Some(first) = &self.first
+            && let Some((_, chosen)) = coordinator.steps.ballots.0.lock().get_mut(first)
+        {
+            *chosen = true;
+        }
+        Ok(())
+    }
+
+    /// Asks the coordinators of all parts whether the step has committed. `None` if they do not answer in time.
+    pub async fn await_outcome(&mut self) -> Option<bool> {
+        let Some(proposal) = self.proposals.first().filter(|_| self.is_undecided) else {
+            return Some(false);
+        };
+        trace::note(Step::ResolvesConflict);
+        let parts = proposal.intent.step();
+        verdict::await_outcome(
+            &self.coordinator,
+            &parts,
+            Instant::now() + self.coordinator.timeout * (TIMEOUTS - 1),
+        )
+        .await
+    }
+
+    /// Applies the intents if their step has `committed`, and sends the outcome to the owners.
+    pub async fn conclude(&mut self, committed: bool) {
+        let mut is_whole = true;
+        for proposal in &mut self.proposals {
+            proposal.announce(&self.coordinator, committed);
+            let applied = if committed {
+                proposal.apply(&self.coordinator).await
+            } else {
+                Ok(())
+            };
+            let forgotten =
+                applied.and_then(|()| forget(&self.coordinator, &proposal.intent, committed));
+            is_whole &= forgotten
+                .inspect_err(|fault| tracing::debug!(%fault, "a step was not applied"))
+                .is_ok();
+        }
+        if !is_whole {
+            self.resign();
+        }
+        self.is_undecided = false;
+    }
+
+    /// Waits until a committed step has as many copies as `quorum` asks for, and returns the nodes that have its first intent.
+    pub async fn reach(mut self, quorum: Quorum) -> Result<Nodes, WriteError> {
+        let (coordinator, mut copies) = (self.coordinator.clone(), Vec::new());
+        for mut proposal in std::mem::take(&mut self.proposals) {
+            let region = proposal.intent.id.region;
+            let owners = proposal.view.ring.owner_count(region);
+            let need = coordinator.quorums.write_with(region.db, quorum, owners);
+            let mut reached = Ok(None);
+            if need.exceeds_majority(owners) {
+                reached = Box::pin(proposal.reach(&coordinator, need)).await;
+            }
+            if copies.is_empty() {
+                proposal.note_acknowledged(need, self.began, self.commands);
+            }
+            let has_hints = !matches!(reached, Ok(None));
+            copies.push(reached.map(|nodes| nodes.unwrap_or_else(|| proposal.stored.clone())));
+            proposal.finish(&coordinator, has_hints);
+        }
+        let copies: Vec<Nodes> = copies.into_iter().collect::<Result<_, _>>()?;
+        Ok(copies.into_iter().next().unwrap_or_default())
+    }
+
+    /// Has the next command in these regions wait for a takeover.
+    fn resign(&self) {
+        for part in self.proposals.iter().flat_map(|it| it.intent.parts()) {
+            self.coordinator.steps.fences.resign(part.region, part.term);
+        }
+    }
+}
+
+impl Drop for Ballot {
+    fn drop(&mut self) {
+        // In this order: under a fence of its own term, a part without a ballot counts as rejected.
+        if self.is_undecided {
+            self.resign();
+            let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
+            parts.for_each(|part| self.coordinator.replica.close_shares(part.region));
+        }
+        if let Some(first) = &self.first {
+            self.coordinator.steps.ballots.0.lock().remove(first);
+        }
+    }
+}
+
+impl Proposal {
+    /// Stores an intent here, and sends it to the other owners.
+    fn begin(
+        coordinator: &Arc<Coordinator>,
+        intent: Intent,
+        deltas: Vec<Delta>,
+    ) -> Result<Proposal, Rejection> {
+        let (view, intent) = (coordinator.view.load_full(), Arc::new(intent));
+        let ticket = coordinator.replica.intents().accept(intent.clone())?;
+        let mut regions = SmallVec::<[Region; 1]>::new();
+        for part in intent.parts() {
+            if regions
+                .iter()
+                .all(|known| view.owner_set(*known) != view.owner_set(part.region))
+            {
+                regions.push(part.region);
+            }
+        }
+        let mut asked: Nodes = regions
+            .iter()
+            .flat_map(|region| view.live_holders(*region))
+            .collect();
+        asked.sort_unstable();
+        asked.dedup();
+        let (answers, me) = (FuturesUnordered::new(), view.me);
+        for peer in asked.iter().copied() {
+            let answer = call(
+                coordinator,
+                peer,
+                StepRequest::Accept {
+                    intent: Intent::clone(&intent),
+                },
+            );
+            answers.push(answer.map(move |answer| (peer, answer)).boxed());
+        }
+        answers.push(
+            calls::stored(coordinator, ticket)
+                .map(move |answer| (me, answer))
+                .boxed(),
+        );
+        trace::note(Step::Tells(asked.len()));
+        Ok(Proposal {
+            intent,
+            deltas,
+            view,
+            regions,
+            answers,
+            asked,
+            answered: Nodes::new(),
+            stored: Nodes::new(),
+        })
+    }
+
+    fn is_chosen(&self) -> bool {
+        self.regions.iter().all(|region| {
+            self.view
+                .is_majority(*region, |node| self.stored.contains(&node))
+        })
+    }
+
+    /// Takes answers until they are `enough`, and returns whether they are.
+    async fn collect(
+        &mut self,
+        coordinator: &Coordinator,
+        deadline: Instant,
+        enough: impl Fn(&Proposal) -> bool,
+    ) -> bool {
+        let collecting = async {
+            while !enough(self) {
+                let (node, answer) = self.answers.next().await?;
+                self.answered.push(node);
+                if let StepResponse::Done = answer {
+                    trace::note(if node == self.view.me {
+                        Step::Stored
+                    } else {
+                        Step::Has(node, None)
+                    });
+                    self.stored.push(node);
+                    continue;
+                }
+                trace::note(Step::Refused(node));
+                if calls::is_deposed(coordinator, &answer) {
+                    return None;
+                }
+            }
+            Some(())
+        };
+        matches!(
+            coordinator
+                .progress
+                .patiently(None, deadline, collecting)
+                .await,
+            Ok(Some(()))
+        )
+    }
+
+    /// Sends the outcome to the owners that were asked. One that still fetches a large intent gets it later.
+    fn announce(&self, coordinator: &Arc<Coordinator>, committed: bool) {
+        for peer in self
+            .asked
+            .iter()
+            .filter(|peer| !self.intent.is_large() || self.answered.contains(peer))
+        {
+            drop(call(
+                coordinator,
+                *peer,
+                StepRequest::Conclude {
+                    id: self.intent.id,
+                    committed,
+                },
+            ));
+        }
+    }
+
+    async fn apply(&mut self, coordinator: &Coordinator) -> Result<(), Fault> {
+        if self.deltas.is_empty() {
+            self.deltas = calls::deltas_of(coordinator, &self.intent).await?;
+        }
+        let now = coordinator.env.now_ms();
+        self.deltas
+            .chunks(16)
+            .for_each(|some| coordinator.replica.look_at_deltas(some.iter()));
+        for delta in &self.deltas {
+            while coordinator.scripts.running.holding(delta.region).is_some() {
+                sleep(PAUSE).await;
+            }
+            coordinator.await_keys(delta.region, || delta.keys()).await;
+            coordinator.replica.apply(delta, now, false)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for more copies than a majority. If the owners do not give them, stand-ins may: then it returns the nodes.
+    async fn reach(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        need: Need,
+    ) -> Result<Option<Nodes>, WriteError> {
+        let is_met = |it: &Proposal| {
+            it.regions.iter().all(|region| {
+                let slots = it.view.replica_slots(*region);
+                let have: Vec<_> = slots
+                    .iter()
+                    .filter(|slot| it.stored.contains(&slot.node))
+                    .copied()
+                    .collect();
+                need.is_met(slots.owners, |side| {
+                    have.iter()
+                        .filter(|slot| slot.counts(side, need.strict))
+                        .count()
+                }) && need.lacks_zones(&it.view, *region, &have).is_none()
+            })
+        };
+        if self
+            .collect(
+                coordinator,
+                Instant::now() + coordinator.timeout / 2,
+                is_met,
+            )
+            .await
+        {
+            return Ok(None);
+        }
+        let copies = join_all(
+            self.deltas
+                .iter()
+                .map(|delta| coordinator.copy_to_quorum(delta.clone(), need)),
+        )
+        .await;
+        copies
+            .into_iter()
+            .try_fold(None, |first, nodes| Ok(first.or(Some(nodes?))))
+    }
+
+    fn note_acknowledged(&self, need: Need, began: Instant, commands: usize) {
+        let took = began.elapsed();
+        for node in self
+            .asked
+            .iter()
+            .filter(|node| !self.answered.contains(node))
+        {
+            trace::note(Step::Leaves(*node));
+        }
+        trace::note(Step::Enough(self.stored.len()));
+        metrics::STREAM_BATCHES.add(self.asked.len() as u64);
+        metrics::STREAM_CHANGES.add((self.asked.len() * commands) as u64);
+        for _ in 0..commands {
+            metrics::write_waited(need.replicas, took);
+            for node in &self.stored {
+                metrics::acknowledged(if *node == self.view.me {
+                    Acknowledged::Coordinator
+                } else {
+                    Acknowledged::Owner
+                });
+            }
+        }
+    }
+
+    /// Goes on after the reply: concludes a large intent at the slower owners, and leaves hints for those that missed it.
+    fn finish(mut self, coordinator: &Arc<Coordinator>, has_hints: bool) {
+        let region = self.intent.id.region;
+        let needs_hints = !has_hints && !self.view.ring.stand_ins_of(region).is_empty();
+        if !needs_hints && !self.intent.is_large() {
+            return;
+        }
+        // What is dropped here, a sync heals.
+        let weight = self.deltas.iter().map(Delta::weight).sum();
+        let entered = (needs_hints && weight <= COUNTED_FROM)
+            .then(|| coordinator.behind.enter(weight))
+            .flatten();
+        if entered.is_none() {
+            coordinator.drop_aside(std::mem::take(&mut self.deltas));
+        }
+        let coordinator = coordinator.clone();
+        coordinator.env.clone().spawn(Box::pin(async move {
+            self.collect(&coordinator, Instant::now() + coordinator.timeout, |_| {
+                false
+            })
+            .await;
+            if self.intent.is_large() {
+                self.announce(&coordinator, true);
+            }
+            self.leave_hints(&coordinator).await;
+            drop(entered);
+        }));
+    }
+
+    async fn leave_hints(self, coordinator: &Coordinator) {
+        let (view, mut kept) = (coordinator.view.load_full(), Vec::new());
+        for delta in self.deltas {
+            let holders = self.view.holders(delta.region);
+            let stand_ins = view.ring.stand_ins_of(delta.region).iter();
+            let stand_ins = stand_ins.filter(|node| view.counts(**node) && !holders.contains(node));
+            let missing = holders
+                .iter()
+                .filter(|node| **node != view.me && !self.stored.contains(node));
+            for (&owner, stand_in) in missing.zip(stand_ins) {
+                metrics::HINTS_SENT.increment();
+                let request = Request::Keep {
+                    owner,
+                    delta: delta.clone(),
+                    conditional: false,
+                };
+                kept.push(coordinator.transfers.call(*stand_in, &request));
+            }
+        }
+        let _ = coordinator
+            .within(None, coordinator.timeout, join_all(kept))
+            .await;
+    }
+}

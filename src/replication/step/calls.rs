@@ -1,0 +1,142 @@
+//! Sending the requests of steps. A request to this node itself is answered without a message, and the large pieces of
+//! intents are [lent](crate::replication::transfer).
+
+use std::future::ready;
+use std::sync::Arc;
+
+use futures_util::future::{BoxFuture, FutureExt};
+use tokio::time::{Instant, sleep};
+
+use super::{PAUSE, acceptor, is_overdue};
+use crate::base::id::NodeId;
+use crate::base::wire::Wire;
+use crate::cluster::STEPS;
+use crate::env::blocking;
+use crate::metrics;
+use crate::model::intent::Intent;
+use crate::model::{Delta, Fault};
+use crate::peer::{Request, Response, StepRequest, StepResponse};
+use crate::replication::Coordinator;
+use crate::storage::Ticket;
+
+/// An answer that is on its way.
+pub type Pending = BoxFuture<'static, StepResponse>;
+
+/// Sends a request at once. A call that fails is answered with [`StepResponse::Declined`].
+pub fn call(coordinator: &Arc<Coordinator>, node: NodeId, mut request: StepRequest) -> Pending {
+    let view = coordinator.view.load();
+    if node == view.me {
+        return acceptor::answer(coordinator, node, request);
+    }
+    let next = view.way_to(node);
+    if !view.can(next, STEPS) || lend(coordinator, next, request.intents_mut()).is_err() {
+        return ready(StepResponse::Declined).boxed();
+    }
+    if next != node {
+        request = StepRequest::Relay {
+            to: node,
+            request: request.to_bytes(),
+        };
+    }
+    let (answer, transfers) = (
+        coordinator
+            .env
+            .call(next, &Request::Step(Box::new(request))),
+        coordinator.transfers.clone(),
+    );
+    Box::pin(async move {
+        let Ok(answer) = answer.await else {
+            return StepResponse::Declined;
+        };
+        match transfers.fetch_answer(next, answer).await {
+            Ok(Response::Step(response)) => *response,
+            _ => StepResponse::Declined,
+        }
+    })
+}
+
+/// Like [`call`], but waits only until `deadline`, and while the node is reachable.
+pub async fn ask(
+    coordinator: &Arc<Coordinator>,
+    node: NodeId,
+    request: StepRequest,
+    deadline: Instant,
+) -> StepResponse {
+    let mut answer = call(coordinator, node, request);
+    loop {
+        tokio::select! {
+            biased;
+            response = &mut answer => return response,
+            () = sleep(PAUSE * 2) => {}
+        }
+        if is_overdue(coordinator, deadline) || !coordinator.view.load().reaches(node) {
+            return StepResponse::Declined;
+        }
+    }
+}
+
+/// Answers `Done` once the store has a submission, if this node counts in quorums.
+pub fn stored(
+    coordinator: &Coordinator,
+    ticket: Ticket,
+) -> impl Future<Output = StepResponse> + use<> {
+    let (committer, votes) = (
+        coordinator.replica.committer().clone(),
+        !coordinator.replica.identity().is_amnesiac(),
+    );
+    async move {
+        match committer.wait(ticket).await {
+            Ok(()) if votes => StepResponse::Done,
+            _ => StepResponse::Declined,
+        }
+    }
+}
+
+/// Adopts the later terms that a response names, and returns whether there are any.
+pub fn is_deposed(coordinator: &Coordinator, response: &StepResponse) -> bool {
+    let StepResponse::Deposed { terms } = response else {
+        return false;
+    };
+    metrics::DEPOSALS.increment();
+    // If storing them fails, a peer will report them again.
+    let _ = coordinator.replica.terms().grant(terms);
+    true
+}
+
+/// Replaces the large pieces of intents by loans to a peer.
+pub fn lend(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> Result<(), Fault> {
+    let lend = |it: &mut Intent| {
+        coordinator
+            .transfers
+            .lend_texts(peer, Some(it.id.region), it.pieces.iter_mut())
+    };
+    intents.iter_mut().try_for_each(lend)
+}
+
+/// Fetches the pieces that a peer has lent. Returns whether all have arrived.
+pub async fn fetch(coordinator: &Coordinator, peer: NodeId, intents: &mut [Intent]) -> bool {
+    for intent in intents {
+        let known = coordinator.replica.intents().get(&intent.id);
+        let known = known.as_ref().map(|it| &it.pieces[..]);
+        if coordinator
+            .transfers
+            .fetch_pieces((peer, intent.id.region), &mut intent.pieces, known)
+            .await
+            .is_err()
+        {
+            return false;
+        }
+    }
+    true
+}
+
+/// Decodes the deltas of an intent; those of a large one off the threads that serve sockets.
+pub async fn deltas_of(coordinator: &Coordinator, intent: &Intent) -> Result<Vec<Delta>, Fault> {
+    if !intent.is_large() {
+        return intent.deltas();
+    }
+    let (_under_way, intent) = (coordinator.progress.begin(intent.id.region), intent.clone());
+    blocking(&*coordinator.env, move || intent.deltas())
+        .await
+        .unwrap_or(Err(Fault::Stopped))
+}

@@ -1,0 +1,544 @@
+//! How a command runs at its coordinator.
+//!
+//! ```text
+//! weak quorum ─────────────────────────────────────────────▶ unfenced, once its keys are free
+//! region not fenced here ─▶ wait for the takeover ─▶ no majority: unfenced if it is sloppy, or refused
+//! a read of free keys ─────────────────────────────────────▶ at once
+//! all keys fenced here ────────────────────────────────────▶ a round
+//! otherwise ───────────────────────────────────────────────▶ across coordinators
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use futures_util::future::{FutureExt, Shared, join_all};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::locks::{Guard, KeyIds, Mode, Waiter};
+use super::takeover::{self, Unfenced};
+use super::{across, is_overdue, resend, round};
+use crate::base::id::{Db, Region, Term};
+use crate::cluster::ClusterView;
+use crate::commands::CommandError;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::spec::Handler;
+use crate::metrics;
+use crate::model::intent::KeyId;
+use crate::replication::route::Onwards;
+use crate::replication::scripts::{script, transaction};
+use crate::replication::{Coordinator, Finished, MAX_HOPS, Started, Task};
+use crate::ring::Token;
+
+/// Each reroute is polled from within the one before it, and so takes room on the thread's stack.
+const MAX_REROUTES: u32 = 32;
+
+pub const LOCKED: &str = "another command keeps these keys locked";
+pub(super) const NO_TAKEOVER: &str = "no node could take over these keys in time";
+
+/// The keys that a task names, each with its database.
+pub fn named_keys(task: &Task) -> Vec<(Db, &Bytes)> {
+    let mut keys = Vec::new();
+    for (db, call) in transaction::calls_of(task) {
+        let named = call
+            .spec
+            .keys
+            .positions(call.args)
+            .into_iter()
+            .filter_map(|at| call.args.get(at));
+        // A script without keys names the empty one.
+        keys.extend(
+            named
+                .filter(|key| !key.is_empty() || !script::is(call.spec))
+                .map(|key| (db, key)),
+        );
+    }
+    keys.extend(transaction::watched_keys(task).map(|key| (task.db, key)));
+    keys
+}
+
+/// The region whose coordinator runs a step: that of its first key.
+pub fn home_of(coordinator: &Coordinator, task: &Task) -> Region {
+    match named_keys(task).first() {
+        Some((db, key)) => coordinator.region_of(*db, key),
+        None => coordinator.region_of(task.db, b""),
+    }
+}
+
+/// The locks of the keys that a task names.
+pub fn key_ids(task: &Task) -> KeyIds {
+    match task.spec.keys.single(&task.args) {
+        Some(key) => KeyIds::from_slice(&[KeyId(task.db, Token::of(key))]),
+        None => named_keys(task)
+            .into_iter()
+            .map(|(db, key)| KeyId(db, Token::of(key)))
+            .collect(),
+    }
+}
+
+/// Whether a task's quorum need not meet those of all others.
+pub(super) fn is_weak(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let (quorums, owners) = (&coordinator.quorums, view.ring.owner_count(region));
+    match task.spec.in_step() {
+        Handler::Read(_) => {
+            let write = quorums.write_all(task.db, owners).replicas;
+            write <= owners / 2 || quorums.read(task, owners).replicas + write <= owners
+        }
+        _ => quorums.write(task, owners).replicas <= owners / 2,
+    }
+}
+
+/// Whether a task may go on unfenced where a region has no majority.
+pub(super) fn may_go_unfenced(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
+    let view = coordinator.view.load();
+    !view.has_steps()
+        || is_weak(coordinator, &view, region, task)
+        || !coordinator.is_strict(task) && view.has_stand_ins(region)
+}
+
+/// The error of a command that has waited for too long. The sender of a forwarded one may send it again.
+pub(super) fn timed_out(task: &Task, why: &str) -> Finished {
+    match task.until_ms {
+        Some(_) => CommandError::from(Obstacle::TooLate).into(),
+        None => Finished::not_done(why),
+    }
+}
+
+/// The error of a command whose region has no majority.
+pub(super) fn no_majority(coordinator: &Coordinator, region: Region, task: &Task) -> Finished {
+    let view = coordinator.view.load();
+    let need = coordinator
+        .quorums
+        .write(task, view.ring.owner_count(region));
+    match task.spec.in_step() {
+        Handler::Read(_) => metrics::READ_QUORUM_FAILURES.increment(),
+        _ => metrics::WRITE_QUORUM_FAILURES.increment(),
+    }
+    match coordinator.has_replica_slots(&view, &view.replica_slots(region), region, need) {
+        Err(why) => Finished::not_done(why),
+        Ok(()) => Finished::not_done(NO_TAKEOVER),
+    }
+}
+
+/// Starts a task at the coordinator of `region`, which has its first key.
+pub fn start(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+) -> Started {
+    let options = task.step_options();
+    let is_read = matches!(task.spec.in_step(), Handler::Read(_));
+    // A read that has met damage at its coordinator must not depose it.
+    let is_detour = is_read && task.hops > MAX_HOPS;
+    if !view.has_steps()
+        || !options.any_keys && (is_detour || is_weak(coordinator, view, region, &task))
+    {
+        return start_unfenced(coordinator, view, region, task, None);
+    }
+    // A term is confirmed by the owners in force, so a read does not need the pending ones.
+    let can_confirm = || {
+        let owners = view.ring.owners_of(region);
+        owners.iter().filter(|it| view.counts(**it)).count() > owners.len() / 2
+    };
+    let term = coordinator
+        .steps
+        .fences
+        .term(region)
+        .filter(|_| view.has_majority(region) || is_read && can_confirm());
+    let Some(term) = term else {
+        return after_takeover(coordinator, view, region, task);
+    };
+    if options.attempt.is_some_and(|attempt| attempt.term != term) {
+        return Started::Done(resend::other_term(Some(term)));
+    }
+    if task.idempotency_id.is_some() {
+        return start_unfenced(coordinator, view, region, task, None);
+    }
+    if let Handler::Read(read) = task.spec.in_step()
+        && !options.any_keys
+    {
+        if asks_for_replicas(coordinator, view, region, &task) {
+            return start_unfenced(coordinator, view, region, task, Some(term));
+        }
+        let has_one_key =
+            task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
+        if has_one_key && !coordinator.steps.locks.is_busy(|| key_ids(&task)) {
+            if let Some(finished) = coordinator.read_if_leased(view, region, &task, read) {
+                return Started::Done(finished);
+            }
+            // While leases are on their way, a round has the term confirmed once for all its reads.
+            if !coordinator.leases.is_on() {
+                return read_confirmed(coordinator, view, region, task, term);
+            }
+        }
+    }
+    start_locked(coordinator, view, region, task)
+}
+
+/// Whether a read wants to know which replicas have answered, or wants more of them than a majority.
+fn asks_for_replicas(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let owners = view.ring.owner_count(region);
+    task.quorum.report || coordinator.quorums.read(task, owners).replicas > owners / 2 + 1
+}
+
+/// Starts a task that locks its keys.
+fn start_locked(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+) -> Started {
+    let (keys, partitions) = (key_ids(&task), coordinator.replica.partitions());
+    let is_here = |key: &KeyId| {
+        let other = key.region(partitions);
+        other == region
+            || view.has_majority(other) && coordinator.steps.fences.term(other).is_some()
+    };
+    let spans = task.step.as_ref().is_some_and(|it| it.spans) || !keys.iter().all(is_here);
+    match task.spec.in_step() {
+        Handler::Read(_) if spans => {}
+        Handler::Read(read) => {
+            if let Some(finished) = round::read_at_once(coordinator, view, &task, &keys, read) {
+                return Started::Done(finished);
+            }
+        }
+        _ => {
+            let owners = view.ring.owner_count(region);
+            let need = coordinator.quorums.write(&task, owners);
+            if need.exceeds_majority(owners)
+                && let Err(why) =
+                    coordinator.has_replica_slots(view, &view.replica_slots(region), region, need)
+            {
+                if view.has_majority(region) && coordinator.is_view_fresh() {
+                    return reroute(coordinator, task, Instant::now(), None);
+                }
+                metrics::WRITE_QUORUM_FAILURES.increment();
+                return Started::Done(Finished::not_done(why));
+            }
+        }
+    }
+    match coordinator.load.admit(view, &task.args) {
+        Ok(entered) if spans => across::start(coordinator, region, task, entered),
+        Ok(entered) => round::submit(coordinator, view, region, task, keys, entered),
+        Err(overloaded) => Started::Done(overloaded),
+    }
+}
+
+/// Reads at a quorum. Peers answer from their rows and not from their intents, so without leases they confirm the term afterwards.
+fn read_confirmed(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    region: Region,
+    task: Task,
+    term: Term,
+) -> Started {
+    let (reading, coordinator) = (
+        coordinator.start_unfenced(view, region, task.clone()),
+        coordinator.clone(),
+    );
+    let began = Instant::now();
+    Started::Later(Box::pin(async move {
+        let finished = coordinator.finish(reading).await;
+        let task = Task {
+            is_followed: false,
+            ..task
+        };
+        let is_confirmed = takeover::confirm(&coordinator, &[(region, term)]).await;
+        let started = match (is_confirmed, finished.lacked_replicas()) {
+            // A collection may change faster than it can be compared with a peer's.
+            (true, true)
+                if !asks_for_replicas(&coordinator, &coordinator.view.load(), region, &task) =>
+            {
+                start_locked(&coordinator, &coordinator.view.load(), region, task)
+            }
+            (true, _) => return finished,
+            (false, _) => reroute(&coordinator, task, began, None),
+        };
+        coordinator.finish(started).await
+    }))
+}
+
+/// Starts a task of one region without an intent, once no step has its keys. A read has `term` confirmed.
+fn start_unfenced(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    region: Region,
+    mut task: Task,
+    term: Option<Term>,
+) -> Started {
+    let options = task.step_options();
+    if options.attempt.is_some() {
+        return Started::Done(resend::other_term(None));
+    }
+    if options.any_keys && !coordinator.lies_in(region, &task) {
+        return script::needs_more(task);
+    }
+    let start = move |coordinator: &Arc<Coordinator>, view: &ClusterView, task| match term {
+        Some(term) => read_confirmed(coordinator, view, region, task, term),
+        None => coordinator.start_unfenced(view, region, task),
+    };
+    let (keys, mode) = (key_ids(&task), mode_of(&task));
+    if let Some(_guard) = coordinator.steps.locks.try_lock(&keys, mode) {
+        return start(coordinator, view, task);
+    }
+    task.is_followed = false;
+    let (coordinator, deadline) = (
+        coordinator.clone(),
+        task.deadline(coordinator, Instant::now()),
+    );
+    Started::Later(Box::pin(async move {
+        let Some(guard) = lock(&coordinator, keys, mode, deadline).await else {
+            return timed_out(&task, LOCKED);
+        };
+        let turn = coordinator.steps.rerouted.turn_of(&task);
+        let started = match turn {
+            Some(turn) => reroute(&coordinator, task, Instant::now(), Some(turn)),
+            None => start(&coordinator, &coordinator.view.load(), task),
+        };
+        drop(guard);
+        coordinator.finish(started).await
+    }))
+}
+
+pub(super) fn mode_of(task: &Task) -> Mode {
+    let reads =
+        |(_, call): &(_, crate::commands::Call)| matches!(call.spec.in_step(), Handler::Read(_));
+    if transaction::calls_of(task).iter().all(reads) {
+        Mode::Shared
+    } else {
+        Mode::Exclusive
+    }
+}
+
+/// Waits for locks; `None` after the deadline.
+pub async fn lock(
+    coordinator: &Arc<Coordinator>,
+    keys: KeyIds,
+    mode: Mode,
+    deadline: Instant,
+) -> Option<Guard> {
+    if let Some(guard) = coordinator.steps.locks.try_lock(&keys, mode) {
+        return Some(guard);
+    }
+    metrics::STEP_WAITS.increment();
+    let (turn, granted) = oneshot::channel();
+    round::enqueue(coordinator, Waiter::Turn(keys, mode, turn), false);
+    coordinator
+        .progress
+        .patiently(None, deadline, granted)
+        .await
+        .ok()?
+        .ok()
+}
+
+/// Locks a key if it is free.
+pub fn try_lock(coordinator: &Coordinator, db: Db, key: &[u8]) -> Option<Guard> {
+    coordinator
+        .steps
+        .locks
+        .try_lock(&[KeyId(db, Token::of(key))], Mode::Exclusive)
+}
+
+fn after_takeover(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    region: Region,
+    mut task: Task,
+) -> Started {
+    task.is_followed = false;
+    let entered = match coordinator.load.admit(view, &task.args) {
+        Ok(entered) => entered,
+        Err(overloaded) => return Started::Done(overloaded),
+    };
+    let (coordinator, began) = (coordinator.clone(), Instant::now());
+    Started::Later(Box::pin(async move {
+        let may_go_on = may_go_unfenced(&coordinator, region, &task);
+        let deadline = task.deadline(&coordinator, began);
+        let is_here = || matches!(coordinator.onwards(region, &task), Onwards::Here);
+        let waited =
+            takeover::await_fence(&coordinator, region, (deadline, !may_go_on), is_here).await;
+        drop(entered);
+        let is_read =
+            matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
+        let started = match waited {
+            Ok(_) | Err(Unfenced::Moved) => reroute(&coordinator, task, began, None),
+            Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
+                return timed_out(&task, NO_TAKEOVER);
+            }
+            Err(_) if may_go_on || is_read && reads_alone(&coordinator, region, &task) => {
+                start_unfenced(&coordinator, &coordinator.view.load(), region, task, None)
+            }
+            Err(_) => return no_majority(&coordinator, region, &task),
+        };
+        coordinator.finish(started).await
+    }))
+}
+
+/// Whether this node may answer a read without a majority: it has every committed step, as one of two owners, or every
+/// acknowledged one, and the client has asked for no more. No intent here may change what the read finds.
+fn reads_alone(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
+    let owners = coordinator.view.load().ring.owner_count(region);
+    coordinator.quorums.read(task, owners).replicas == 1
+        && (owners <= 2 || task.quorum.read.is_some())
+        && coordinator
+            .replica
+            .intents()
+            .of(|it| it == region)
+            .1
+            .is_empty()
+}
+
+/// Routes a task again of which nothing was done, in its turn if it has one.
+pub(super) fn reroute(
+    coordinator: &Arc<Coordinator>,
+    mut task: Task,
+    began: Instant,
+    turn: Option<Turn>,
+) -> Started {
+    let (coordinator, deadline) = (coordinator.clone(), task.deadline(coordinator, began));
+    let holds_turn = std::mem::take(&mut task.is_followed);
+    let state = task.step_mut();
+    (state.deadline, state.reroutes) = (Some(deadline), state.reroutes + 1);
+    state.has_turn |= turn.is_some();
+    let reroutes = state.reroutes;
+    Started::Later(Box::pin(async move {
+        if let Some(turn) = &turn {
+            join_all(turn.after.iter().cloned()).await;
+        }
+        let _turn = turn.filter(|_| holds_turn);
+        if let Some(tried) = reroutes.checked_sub(3) {
+            if reroutes > MAX_REROUTES || is_overdue(&coordinator, deadline) {
+                return timed_out(&task, NO_TAKEOVER);
+            }
+            coordinator.terms.step_back(tried).await;
+        }
+        coordinator.run_streamed(task).await
+    }))
+}
+
+/// Whether a client's command has to wait for [followed](Task::is_followed) writes that were queued here, although it
+/// would not join their queue itself.
+#[inline]
+pub fn has_to_follow(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let steps = &coordinator.steps;
+    let joins_queue = || {
+        view.coordinator(region.partition) == Some(view.me) && steps.fences.term(region).is_some()
+    };
+    // In this order, since a write joins the rerouted ones before it releases its lock.
+    Rerouted::concerns(task)
+        && (steps.rerouted.followed.load(Ordering::SeqCst) > 0
+            && !joins_queue()
+            && steps.locks.is_busy(|| key_ids(task))
+            || steps.rerouted.is_in_use())
+}
+
+/// Starts a task after the writes that it [has to follow](has_to_follow).
+pub fn follow(coordinator: &Arc<Coordinator>, mut task: Task) -> Started {
+    task.is_followed = false;
+    let (coordinator, began) = (coordinator.clone(), Instant::now());
+    Started::Later(Box::pin(async move {
+        let deadline = task.deadline(&coordinator, began);
+        if lock(&coordinator, key_ids(&task), Mode::Shared, deadline)
+            .await
+            .is_none()
+        {
+            return timed_out(&task, LOCKED);
+        }
+        let turn = coordinator.steps.rerouted.turn_of(&task);
+        task.step_mut().has_turn = true;
+        coordinator
+            .finish(reroute(&coordinator, task, began, turn))
+            .await
+    }))
+}
+
+type TurnEnd = Shared<oneshot::Receiver<()>>;
+
+/// Keeps the order of a pipeline when this node stops coordinating its key. A followed write is sent on only after the one before
+/// it has ended, and so are all commands that came behind it.
+#[derive(Default)]
+pub(super) struct Rerouted {
+    /// How many followed writes are queued or in a round.
+    pub followed: AtomicUsize,
+    /// Of each key, the end of the last turn.
+    last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
+}
+
+/// A place in that order. It ends when this is dropped.
+pub(super) struct Turn {
+    after: Vec<TurnEnd>,
+    _end: oneshot::Sender<()>,
+    last: Arc<Mutex<BTreeMap<KeyId, TurnEnd>>>,
+}
+
+impl Rerouted {
+    fn concerns(task: &Task) -> bool {
+        task.hops == 0 && !task.step.as_ref().is_some_and(|it| it.has_turn)
+    }
+
+    /// Each turn has a reference to the table.
+    fn is_in_use(&self) -> bool {
+        Arc::strong_count(&self.last) > 1
+    }
+
+    /// Whether a task has to wait for a rerouted write.
+    pub fn holds_up(&self, task: &Task) -> bool {
+        self.is_in_use() && Rerouted::concerns(task) && {
+            let last = self.last.lock();
+            let is_open = |end: &TurnEnd| end.clone().now_or_never().is_none();
+            key_ids(task)
+                .iter()
+                .any(|key| last.get(key).is_some_and(is_open))
+        }
+    }
+
+    /// The turn of a task that is rerouted, if it needs one.
+    pub fn turn_of(&self, task: &Task) -> Option<Turn> {
+        (task.is_followed || self.holds_up(task)).then(|| {
+            let ((end, ended), mut last) = (oneshot::channel(), self.last.lock());
+            let (keys, ended) = (key_ids(task), ended.shared());
+            let after = keys
+                .iter()
+                .filter_map(|key| last.get(key).cloned())
+                .collect();
+            last.extend(
+                keys.into_iter()
+                    .filter(|_| task.is_followed)
+                    .map(|key| (key, ended.clone())),
+            );
+            Turn {
+                after,
+                _end: end,
+                last: self.last.clone(),
+            }
+        })
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut last = self.last.lock();
+        if Arc::strong_count(&self.last) == 2 {
+            last.clear();
+        }
+    }
+}

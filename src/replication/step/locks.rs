@@ -1,0 +1,423 @@
+//! A coordinator's key locks, held from before a step reads until its deltas are applied.
+//!
+//! A waiter gets all its keys at once, in order of arrival for each key, and a further key only if that is free. So steps cannot
+//! deadlock on one node. Commands that wait together get their keys together, as a [round](super::round): a hot key costs one
+//! round trip for all of them.
+
+use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::sync::{Notify, oneshot};
+
+use super::round::{Job, Round};
+use crate::base::id::Region;
+use crate::model::KeySet;
+use crate::model::intent::{KeyId, Part};
+use crate::ring::partition::Partitions;
+
+/// The keys of a command.
+pub type KeyIds = SmallVec<[KeyId; 2]>;
+
+/// Whom a lock keeps out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Writers of its keys.
+    Shared,
+    /// All others that use its keys.
+    Exclusive,
+    /// All others.
+    Everything,
+}
+
+pub(super) struct Locks {
+    table: Mutex<Table>,
+    /// Spares a read the table while nothing is written.
+    is_in_use: AtomicBool,
+    /// Notified when a waiter may be able to go on.
+    pub changed: Notify,
+}
+
+struct Table {
+    partitions: Partitions,
+    entries: HashMap<KeyId, Entry, BuildHasherDefault<TokenHasher>>,
+    queue: VecDeque<Waiter>,
+    /// The keys of intents whose outcome this node does not know, by region and intent.
+    doubts: BTreeMap<Region, BTreeMap<Part, KeySet>>,
+    guards: usize,
+    /// How many hold or want [`Mode::Everything`], and whether one holds it.
+    everything: (usize, bool),
+    /// The last number of a guard or of a pass over the queue.
+    last: u64,
+    has_dispatcher: bool,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// The number of the exclusive guard, or 0.
+    owner: u64,
+    readers: u32,
+    waiters: u32,
+    /// The last pass in which a waiter for this key was left waiting.
+    blocked_in: u64,
+}
+
+/// Tokens are hashes already.
+#[derive(Default)]
+struct TokenHasher(u64);
+
+/// A place in the queue.
+pub(super) enum Waiter {
+    Job(Box<Job>),
+    Turn(KeyIds, Mode, oneshot::Sender<Guard>),
+}
+
+/// What one pass over the queue has taken out of it.
+#[derive(Default)]
+pub(super) struct Pass {
+    pub rounds: Vec<Round>,
+    pub turns: Vec<(Guard, oneshot::Sender<Guard>)>,
+    pub expelled: Vec<Job>,
+    /// Whether waiters are left. If not, the next one starts a new dispatcher.
+    pub goes_on: bool,
+}
+
+/// Locks that are held until this is dropped.
+pub struct Guard {
+    locks: Arc<Locks>,
+    number: u64,
+    mode: Mode,
+    keys: Vec<KeyId>,
+}
+
+impl Locks {
+    pub fn new(partitions: Partitions) -> Arc<Locks> {
+        let table = Table {
+            partitions,
+            entries: HashMap::default(),
+            queue: VecDeque::new(),
+            doubts: BTreeMap::new(),
+            guards: 0,
+            everything: (0, false),
+            last: 0,
+            has_dispatcher: false,
+        };
+        Arc::new(Locks {
+            table: Mutex::new(table),
+            is_in_use: false.into(),
+            changed: Notify::new(),
+        })
+    }
+
+    /// Whether a read of these keys has to queue.
+    #[inline]
+    pub fn is_busy(&self, keys: impl FnOnce() -> KeyIds) -> bool {
+        self.is_in_use.load(Ordering::SeqCst) && {
+            let keys = keys();
+            !self.table.lock().is_free(&keys, Mode::Shared)
+        }
+    }
+
+    /// Locks keys that nobody holds or waits for.
+    pub fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
+        self.with(|table| {
+            table.is_free(keys, mode).then(|| {
+                let mut guard = table.guard(self, mode);
+                table.grant(&mut guard, keys);
+                guard
+            })
+        })
+    }
+
+    /// Queues a waiter, last or `first`. Returns whether the caller has to start a dispatcher.
+    pub fn enqueue(&self, waiter: Waiter, first: bool) -> bool {
+        let has_dispatcher = self.with(|table| {
+            let (keys, mode) = waiter.wants();
+            keys.iter()
+                .for_each(|key| table.entries.entry(*key).or_default().waiters += 1);
+            table.everything.0 += usize::from(mode == Mode::Everything);
+            if first {
+                table.queue.push_front(waiter);
+            } else {
+                table.queue.push_back(waiter);
+            }
+            std::mem::replace(&mut table.has_dispatcher, true)
+        });
+        if has_dispatcher {
+            self.changed.notify_one();
+        }
+        !has_dispatcher
+    }
+
+    /// Gives their keys to all waiters that can have them, and takes out the jobs that `gives_up`.
+    pub fn pass(self: &Arc<Self>, gives_up: impl Fn(&Job) -> bool) -> Pass {
+        self.with(|table| {
+            let (mut pass, mut is_closed) = (Pass::default(), table.everything.1);
+            table.last += 1;
+            let number = table.last;
+            for _ in 0..table.queue.len() {
+                let Some(waiter) = table.queue.pop_front() else {
+                    break;
+                };
+                let is_barrier = waiter.wants().1 == Mode::Everything;
+                let left = if is_closed {
+                    Some(waiter)
+                } else {
+                    table.offer(self, waiter, number, &mut pass)
+                };
+                match left {
+                    Some(Waiter::Job(job)) if gives_up(&job) => {
+                        table.leave(&job.keys, Mode::Exclusive);
+                        pass.expelled.push(*job);
+                    }
+                    Some(Waiter::Turn(keys, mode, turn)) if turn.is_closed() => {
+                        table.leave(&keys, mode)
+                    }
+                    Some(waiter) => {
+                        for key in waiter.wants().0 {
+                            table.update(*key, |entry| entry.blocked_in = number);
+                        }
+                        table.queue.push_back(waiter);
+                    }
+                    None => {}
+                }
+                is_closed |= is_barrier;
+            }
+            table.has_dispatcher = !table.queue.is_empty();
+            Pass {
+                goes_on: table.has_dispatcher,
+                ..pass
+            }
+        })
+    }
+
+    /// Keeps all steps from these keys until [`Locks::end_doubt`].
+    pub fn begin_doubt(&self, id: Part, region: Region, keys: KeySet) {
+        self.with(|table| table.doubts.entry(region).or_default().insert(id, keys));
+    }
+
+    pub fn end_doubt(&self, id: &Part) {
+        let had_doubts = self.with(|table| {
+            let had_doubts = !table.doubts.is_empty();
+            table.doubts.retain(|_, doubts| {
+                doubts.remove(id);
+                !doubts.is_empty()
+            });
+            had_doubts
+        });
+        if had_doubts {
+            self.changed.notify_one();
+        }
+    }
+
+    pub fn has_doubt(&self, id: &Part) -> bool {
+        self.table
+            .lock()
+            .doubts
+            .values()
+            .any(|doubts| doubts.contains_key(id))
+    }
+
+    pub fn has_doubts_in(&self, region: Region) -> bool {
+        self.table.lock().doubts.contains_key(&region)
+    }
+
+    /// No guard may be dropped inside `change`.
+    fn with<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+        let mut table = self.table.lock();
+        let changed = change(&mut table);
+        let is_in_use = table.guards > 0 || !table.queue.is_empty() || !table.doubts.is_empty();
+        if self.is_in_use.load(Ordering::Relaxed) != is_in_use {
+            self.is_in_use.store(is_in_use, Ordering::SeqCst);
+        }
+        changed
+    }
+}
+
+impl Table {
+    fn is_doubted(&self, key: KeyId) -> bool {
+        !self.doubts.is_empty()
+            && self
+                .doubts
+                .get(&key.region(self.partitions))
+                .is_some_and(|doubts| {
+                    let key = KeySet::from_iter([key.1]);
+                    doubts.values().any(|keys| keys.overlaps(&key))
+                })
+    }
+
+    /// Whether no key is in doubt, and the entry of each `admits` one more.
+    fn admits(&self, keys: &[KeyId], mode: Mode, mut admits: impl FnMut(&Entry) -> bool) -> bool {
+        let mut admits =
+            |entry: &Entry| (mode == Mode::Shared || entry.readers == 0) && admits(entry);
+        (mode != Mode::Everything || self.guards == 0)
+            && keys
+                .iter()
+                .all(|key| !self.is_doubted(*key) && self.entries.get(key).is_none_or(&mut admits))
+    }
+
+    fn is_free(&self, keys: &[KeyId], mode: Mode) -> bool {
+        self.everything.0 == 0
+            && self.admits(keys, mode, |entry| entry.owner == 0 && entry.waiters == 0)
+    }
+
+    /// Gives a waiter its keys in the pass of this `number`, or returns it.
+    fn offer(
+        &mut self,
+        locks: &Arc<Locks>,
+        waiter: Waiter,
+        number: u64,
+        pass: &mut Pass,
+    ) -> Option<Waiter> {
+        let (keys, mode) = waiter.wants();
+        // The one guard that has some of its keys. Those of this pass have greater numbers, and have not begun.
+        let mut holder = None;
+        let may_go = self.admits(keys, mode, |entry| {
+            entry.blocked_in != number
+                && (entry.owner == 0
+                    || entry.owner > number && *holder.get_or_insert(entry.owner) == entry.owner)
+        });
+        match waiter {
+            Waiter::Turn(keys, mode, turn) if may_go && holder.is_none() => {
+                let mut guard = self.guard(locks, mode);
+                self.grant(&mut guard, &keys);
+                self.leave(&keys, mode);
+                pass.turns.push((guard, turn));
+                None
+            }
+            Waiter::Job(job) if may_go => {
+                let fits = |round: &Round| {
+                    holder.is_none_or(|it| it == round.guard.number)
+                        && round.takes(&job, holder.is_some())
+                };
+                let at = match pass.rounds.iter().rposition(fits) {
+                    Some(at) => at,
+                    None if holder.is_some() => return Some(Waiter::Job(job)),
+                    None => {
+                        pass.rounds.push(Round::new(self.guard(locks, mode)));
+                        pass.rounds.len() - 1
+                    }
+                };
+                self.grant(&mut pass.rounds[at].guard, &job.keys);
+                self.leave(&job.keys, mode);
+                pass.rounds[at].push(job);
+                None
+            }
+            waiter => Some(waiter),
+        }
+    }
+
+    fn guard(&mut self, locks: &Arc<Locks>, mode: Mode) -> Guard {
+        (self.guards, self.last) = (self.guards + 1, self.last + 1);
+        if mode == Mode::Everything {
+            self.everything = (self.everything.0 + 1, true);
+        }
+        Guard {
+            locks: locks.clone(),
+            number: self.last,
+            mode,
+            keys: Vec::new(),
+        }
+    }
+
+    fn grant(&mut self, guard: &mut Guard, keys: &[KeyId]) {
+        for key in keys {
+            let entry = self.entries.entry(*key).or_default();
+            if guard.mode == Mode::Shared {
+                entry.readers += 1;
+            } else if std::mem::replace(&mut entry.owner, guard.number) == guard.number {
+                continue;
+            }
+            guard.keys.push(*key);
+        }
+    }
+
+    /// A waiter has left the queue.
+    fn leave(&mut self, keys: &[KeyId], mode: Mode) {
+        self.everything.0 -= usize::from(mode == Mode::Everything);
+        keys.iter()
+            .for_each(|key| self.update(*key, |entry| entry.waiters -= 1));
+    }
+
+    fn update(&mut self, key: KeyId, change: impl FnOnce(&mut Entry)) {
+        if let hash_map::Entry::Occupied(mut entry) = self.entries.entry(key) {
+            change(entry.get_mut());
+            if let Entry {
+                owner: 0,
+                readers: 0,
+                waiters: 0,
+                ..
+            } = entry.get()
+            {
+                entry.remove();
+            }
+        }
+    }
+}
+
+impl Waiter {
+    fn wants(&self) -> (&[KeyId], Mode) {
+        match self {
+            Waiter::Job(job) => (&job.keys, Mode::Exclusive),
+            Waiter::Turn(keys, mode, _) => (keys, *mode),
+        }
+    }
+}
+
+impl Guard {
+    /// Makes sure that it holds all these keys, ahead of their waiters. Fails if another holds one, or one is in doubt.
+    pub fn extend(&mut self, keys: &[KeyId]) -> bool {
+        self.locks.clone().with(|table| {
+            let may_go = table.admits(keys, self.mode, |entry| {
+                [0, self.number].contains(&entry.owner)
+            });
+            if may_go {
+                table.grant(self, keys);
+            }
+            may_go
+        })
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        /// Entries that an idle table keeps room for.
+        const KEPT: usize = 4_096;
+        let has_waiters = self.locks.with(|table| {
+            for key in &self.keys {
+                table.update(*key, |entry| match self.mode {
+                    Mode::Shared => entry.readers -= 1,
+                    _ => entry.owner = 0,
+                });
+            }
+            if self.keys.len() > KEPT {
+                table.entries.shrink_to(KEPT);
+            }
+            if self.mode == Mode::Everything {
+                table.everything = (table.everything.0 - 1, false);
+            }
+            table.guards -= 1;
+            !table.queue.is_empty()
+        });
+        if has_waiters {
+            self.locks.changed.notify_one();
+        }
+    }
+}
+
+impl Hasher for TokenHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    fn write_u64(&mut self, word: u64) {
+        self.0 = (self.0 ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}

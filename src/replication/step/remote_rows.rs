@@ -1,0 +1,506 @@
+//! The rows of other coordinators, as the source of a draft.
+//!
+//! Commands are synchronous, so a draft cannot wait for a row. It notes what is missing, and the step is evaluated again once that
+//! has arrived. Three things keep the number of evaluations small. A single missing row reads as absent for a while, so that one
+//! evaluation finds many of them. Each range asks for as much again as has arrived so far. And a collection is fetched whole once
+//! the evaluations have cost as much as that will.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::{ActorId, Db, Region, Term};
+use crate::base::rng::Rng;
+use crate::causality::text::Paged;
+use crate::causality::{Cell, Clock, Dot, Moment, Text};
+use crate::model::compact::CompactLimits;
+use crate::model::intent::DotSource;
+use crate::model::look::RowPage;
+use crate::model::rank::{RankedRows, has_place};
+use crate::model::row::after;
+use crate::model::view::KeyUsage;
+use crate::model::{DraftContext, Fault, ReadText, RowKey, RowSource, TextSizes};
+use crate::peer::{Found, Query};
+use crate::replica::Replica;
+
+/// A collection of up to so many rows comes with its head row.
+const SMALL: usize = 32;
+
+/// The least bytes that a query asks for.
+const LEAST_BYTES: usize = 64 << 10;
+
+/// How many reads an evaluation may make after its first miss, beside some for each argument and each row that has arrived.
+const GUESSES: usize = 256;
+
+/// A round trip costs about as much as fetching so many rows.
+const ROUND_TRIP: usize = 32;
+
+/// After so many evaluations, one that misses in a collection is likely to miss in the others too.
+const MANY_EVALUATIONS: usize = 6;
+
+/// What has arrived of the rows of a step's keys, all of which are locked.
+pub(super) struct RemoteRows {
+    replica: Arc<Replica>,
+    rows: BTreeMap<Bytes, Arc<Cell>>,
+    /// Disjoint ranges in which `rows` lacks nothing, as start and end.
+    known: BTreeMap<Bytes, Bytes>,
+    /// The number of rows of each collection, by its head row.
+    sizes: BTreeMap<Bytes, usize>,
+    /// The rows that have a rank, where all of a key and tag are here.
+    orders: BTreeMap<Bytes, RankedRows>,
+    ranks: BTreeMap<Bytes, u64>,
+    at_ranks: BTreeMap<(Bytes, u64), Option<Bytes>>,
+    /// Of each paged value its row, and the bytes that have arrived with their offsets.
+    pages: BTreeMap<u64, (Bytes, Vec<(usize, Bytes)>)>,
+    pub digest_offsets: BTreeMap<Bytes, u128>,
+    pub regions: BTreeMap<Region, (Term, DotSource)>,
+    pub bytes: usize,
+    /// What the last evaluation has missed.
+    pub missing: BTreeSet<Query>,
+    guesses: usize,
+    evaluations: usize,
+    /// What all evaluations have cost, in rows.
+    cost: usize,
+    rng: Rng,
+}
+
+impl RemoteRows {
+    pub fn new(replica: Arc<Replica>) -> RemoteRows {
+        RemoteRows {
+            replica,
+            rows: BTreeMap::new(),
+            known: BTreeMap::new(),
+            ranks: BTreeMap::new(),
+            at_ranks: BTreeMap::new(),
+            pages: BTreeMap::new(),
+            digest_offsets: BTreeMap::new(),
+            regions: BTreeMap::new(),
+            bytes: 0,
+            missing: BTreeSet::new(),
+            guesses: 0,
+            evaluations: 0,
+            cost: 0,
+            sizes: BTreeMap::new(),
+            orders: BTreeMap::new(),
+            rng: Rng::new(0),
+        }
+    }
+
+    /// Begins an evaluation. With the same `seed` it draws the same elements as the one before.
+    pub fn rewind(&mut self, seed: u64, arguments: usize) {
+        self.rng = Rng::new(seed);
+        self.evaluations += 1;
+        self.cost += ROUND_TRIP + arguments;
+        self.guesses = GUESSES + 4 * (arguments + self.rows.len() + self.known.len());
+    }
+
+    pub fn add(&mut self, found: Found) {
+        self.bytes += found.weight();
+        match found {
+            Found::Rows {
+                mut from,
+                mut to,
+                rows,
+            } => {
+                for (row, cell) in &rows {
+                    if let Some(summary) = cell.summary() {
+                        self.sizes.insert(
+                            row.clone(),
+                            summary.parts.iter().map(|part| part.rows as usize).sum(),
+                        );
+                    }
+                    for paged in cell.texts().filter_map(Text::paged) {
+                        self.pages
+                            .entry(paged.id)
+                            .or_insert_with(|| (row.clone(), Vec::new()));
+                    }
+                }
+                self.rows.extend(rows);
+                while let Some((start, end)) = self
+                    .known
+                    .range(..=to.clone())
+                    .next_back()
+                    .filter(|it| *it.1 >= from)
+                {
+                    let start = start.clone();
+                    (from, to) = (from.min(start.clone()), to.max(end.clone()));
+                    self.known.remove(&start);
+                }
+                self.known.insert(from, to);
+            }
+            Found::DigestOffset { head, offset } => drop(self.digest_offsets.insert(head, offset)),
+            Found::Rank { row, rank } => drop(self.ranks.insert(row, rank)),
+            Found::AtRank { row, rank, found } => drop(self.at_ranks.insert((row, rank), found)),
+            Found::Pages { id, start, bytes } => {
+                self.pages.entry(id).or_default().1.push((start, bytes))
+            }
+        }
+    }
+
+    /// The end of the known range that has `row`.
+    fn known_until(&self, row: &Bytes) -> Option<&Bytes> {
+        self.known
+            .range::<Bytes, _>(..=row)
+            .next_back()
+            .map(|(_, end)| end)
+            .filter(|end| *end > row)
+    }
+
+    /// The order of the rows with this key and tag, if all are here.
+    fn order_of(&mut self, row: &Bytes) -> Option<&RankedRows> {
+        let (first, end) = RowKey::kin_of(row)?;
+        self.known_until(&first).filter(|until| **until >= end)?;
+        let ranked = self
+            .rows
+            .range(first.clone()..end)
+            .filter(|(_, cell)| has_place(cell));
+        Some(
+            self.orders
+                .entry(first)
+                .or_insert_with(|| ranked.map(|(row, _)| row.clone()).collect()),
+        )
+    }
+
+    /// Asks for all rows with the key and tag of one that is missing, and of other keys too, as far as that pays by now.
+    fn ask_for_whole(&mut self, row: &Bytes) -> Option<()> {
+        let (tag, mut budget) = (
+            RowKey::split(row).filter(|_| !RowKey::is_head(row))?.0,
+            self.cost,
+        );
+        let others = self
+            .sizes
+            .iter()
+            .take_while(|_| self.evaluations > MANY_EVALUATIONS);
+        for (head, size) in self
+            .sizes
+            .get_key_value(&RowKey::head_of(row)?)
+            .into_iter()
+            .chain(others)
+        {
+            let (first, to) = (
+                RowKey::element(head, tag, b""),
+                RowKey::after_tag(head, tag),
+            );
+            let row = self.known_until(&first).cloned().unwrap_or(first);
+            if row < to && *size <= budget {
+                budget -= size;
+                let bytes = self.bytes.max(LEAST_BYTES);
+                self.missing.insert(Query::Range {
+                    row,
+                    to,
+                    descends: false,
+                    limit: size + 1,
+                    bytes,
+                });
+            }
+        }
+        Some(())
+    }
+
+    /// Ends an evaluation that has gone on for long enough on guesses.
+    fn spend(&mut self) -> Result<(), Fault> {
+        self.cost += 1;
+        self.guesses = self
+            .guesses
+            .checked_sub(usize::from(!self.missing.is_empty()))
+            .ok_or(Fault::Stopped)?;
+        Ok(())
+    }
+
+    fn miss<T>(&mut self, query: Query) -> Result<T, Fault> {
+        self.ask_for_whole(query.row());
+        self.missing.insert(query);
+        Err(Fault::Stopped)
+    }
+
+    fn page(
+        &mut self,
+        (from, to): (&Bytes, &Bytes),
+        descends: bool,
+        limit: usize,
+    ) -> Result<RowPage, Fault> {
+        self.spend()?;
+        let is_guessed =
+            RowKey::head_of(from).is_some_and(|row| self.missing.contains(&Query::Row { row }));
+        if from >= to || is_guessed {
+            return Ok(RowPage::default());
+        }
+        let known = if descends {
+            let last = self.known.range::<Bytes, _>(..to).next_back();
+            last.filter(|(_, end)| *end >= to)
+                .map(|(start, _)| (start.max(from), to))
+        } else {
+            self.known_until(from).map(|end| (from, end.min(to)))
+        };
+        let Some((start, end)) = known else {
+            let limit = limit
+                .max(self.rows.range::<Bytes, _>(kin_or_all(from, to)).count())
+                .max(4);
+            let bytes = self.bytes.max(LEAST_BYTES);
+            return self.miss(Query::Range {
+                row: from.clone(),
+                to: to.clone(),
+                descends,
+                limit,
+                bytes,
+            });
+        };
+        let all = self
+            .rows
+            .range::<Bytes, _>(start..end)
+            .map(|(row, cell)| (row.clone(), cell.clone()));
+        let limit = limit.max(1);
+        let rows: Vec<_> = if descends {
+            all.rev().take(limit).collect()
+        } else {
+            all.take(limit).collect()
+        };
+        let next = match rows.last().filter(|_| rows.len() == limit) {
+            Some((last, _)) => Some(beyond(last, descends)),
+            None if descends => (start > from).then(|| start.clone()),
+            None => (end < to).then(|| end.clone()),
+        };
+        Ok((rows, next))
+    }
+}
+
+/// The range of all rows with the key and tag of `from`.
+fn kin_or_all(from: &Bytes, to: &Bytes) -> Range<Bytes> {
+    RowKey::kin_of(from).map_or_else(|| from.clone()..to.clone(), |(first, end)| first..end)
+}
+
+/// Where a range goes on after `row`.
+fn beyond(row: &Bytes, descends: bool) -> Bytes {
+    if descends { row.clone() } else { after(row) }
+}
+
+impl RowSource for RemoteRows {
+    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.spend()?;
+        if self.known_until(row).is_none() {
+            if self.missing.is_empty() && self.evaluations > MANY_EVALUATIONS {
+                self.ask_for_whole(row);
+            }
+            self.missing.insert(Query::Row { row: row.clone() });
+        }
+        Ok(self.rows.get(row).cloned().unwrap_or_default())
+    }
+
+    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        self.page((from, to), false, limit)
+    }
+
+    fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        self.page((from, to), true, limit)
+    }
+
+    fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
+        let known = self
+            .ranks
+            .get(row)
+            .copied()
+            .or_else(|| Some(self.order_of(row)?.rank(row)));
+        known.map_or_else(|| self.miss(Query::Rank { row: row.clone() }), Ok)
+    }
+
+    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        let known = self.at_ranks.get(&(kin.clone(), rank)).cloned();
+        let known = known.or_else(|| Some(self.order_of(kin)?.at_rank(rank).cloned()));
+        known.map_or_else(
+            || {
+                self.miss(Query::AtRank {
+                    row: kin.clone(),
+                    rank,
+                })
+            },
+            Ok,
+        )
+    }
+
+    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+        let (row, parts) = self
+            .pages
+            .get(&paged.id)
+            .ok_or_else(|| Fault::Store("a value of no row".into()))?;
+        if let Some((start, bytes)) = parts
+            .iter()
+            .find(|(start, bytes)| *start <= range.start && range.end <= start + bytes.len())
+        {
+            return Ok(bytes.slice(range.start - start..range.end - start));
+        }
+        let more = parts
+            .iter()
+            .map(|(_, bytes)| bytes.len())
+            .sum::<usize>()
+            .max(LEAST_BYTES);
+        let (start, end) = if more >= paged.len {
+            (0, paged.len)
+        } else {
+            (range.start, paged.len.min(range.end + more))
+        };
+        self.miss(Query::Pages {
+            row: row.clone(),
+            id: paged.id,
+            start,
+            end,
+        })
+    }
+
+    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+        self.read_pages(paged, 0..paged.len).map(Text::from)
+    }
+
+    fn text_sizes(&self) -> TextSizes {
+        self.replica.pages().sizes()
+    }
+
+    fn clock(&self, head: &[u8]) -> Clock {
+        let region =
+            RowKey::region_of(head, self.replica.partitions()).and_then(|it| self.regions.get(&it));
+        region
+            .map(|(_, dots)| dots.clock.clone())
+            .unwrap_or_default()
+    }
+
+    /// A region is entered to read a row. If it is unknown, that read misses, and the draft is dropped.
+    fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
+        let dots = self
+            .regions
+            .get(&region)
+            .map(|(_, dots)| (dots.last, dots.forgot));
+        let (Dot { actor, counter }, forgot) = dots.unwrap_or((Dot::new(ActorId(0), 0), 0));
+        Ok(DraftContext {
+            region,
+            partitions: self.replica.partitions(),
+            moment,
+            actor,
+            counter,
+            forgot,
+        })
+    }
+
+    fn chance(&mut self) -> u64 {
+        self.rng.next_u64()
+    }
+
+    fn stream_block(&self) -> u64 {
+        self.replica.stream_block()
+    }
+
+    fn compact_limits(&self) -> CompactLimits {
+        self.replica.compact_limits()
+    }
+
+    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+        self.replica.access_stats().of(db, key, now)
+    }
+}
+
+/// Answers a query from a coordinator's own rows. The values of elements are sent whole.
+pub(super) fn answer(
+    source: &mut (impl RowSource + ReadText),
+    query: &Query,
+    found: &mut Vec<Found>,
+) -> Result<(), Fault> {
+    let row = query.row().clone();
+    let answer = match *query {
+        Query::Row { .. } => {
+            let cell = source.head(&row)?;
+            let parts = cell.summary().map(|summary| &summary.parts[..]);
+            for part in parts
+                .unwrap_or_default()
+                .iter()
+                .filter(|part| part.rows <= SMALL as u64)
+            {
+                let kin = (
+                    RowKey::element(&row, part.kind.tag(), b""),
+                    RowKey::after_tag(&row, part.kind.tag()),
+                );
+                found.push(read_range(source, kin, false, (SMALL + 1, 0))?);
+            }
+            let to = if RowKey::is_head(&row) && parts.is_none() {
+                RowKey::after_key(&row)
+            } else {
+                after(&row)
+            };
+            let cell = source.load_element(&row, cell)?;
+            Found::Rows {
+                from: row.clone(),
+                to,
+                rows: Vec::from_iter((!cell.is_blank()).then_some((row, cell))),
+            }
+        }
+        Query::Range {
+            ref to,
+            descends,
+            limit,
+            bytes,
+            ..
+        } if row < *to => read_range(source, (row, to.clone()), descends, (limit.max(1), bytes))?,
+        Query::Range { .. } => return Ok(()),
+        Query::Rank { .. } => Found::Rank {
+            rank: source.rank(&row)?,
+            row,
+        },
+        Query::AtRank { rank, .. } => Found::AtRank {
+            found: source.at_rank(&row, rank)?,
+            row,
+            rank,
+        },
+        Query::Pages { id, start, end, .. } => {
+            let cell = source.head(&row)?;
+            let text = cell.texts().find(|text| {
+                text.paged()
+                    .is_some_and(|it| it.id == id && start <= end && end <= it.len)
+            });
+            let text =
+                text.ok_or_else(|| Fault::Store("a value has changed under its lock".into()))?;
+            Found::Pages {
+                id,
+                start,
+                bytes: source.read_text(text, start..end)?,
+            }
+        }
+    };
+    found.push(answer);
+    Ok(())
+}
+
+/// Reads up to `limit` rows, and ends before a large value once it has loaded so many `bytes`.
+fn read_range(
+    source: &mut (impl RowSource + ReadText),
+    (from, to): (Bytes, Bytes),
+    descends: bool,
+    (limit, bytes): (usize, usize),
+) -> Result<Found, Fault> {
+    let (mut rows, mut loaded) = (Vec::new(), 0);
+    let mut next = Some(if descends { to.clone() } else { from.clone() });
+    // A page may consist of hidden rows only.
+    while let Some(at) = next.clone().filter(|_| rows.is_empty()) {
+        (rows, next) = if descends {
+            source.range_back(&from, &at, limit)?
+        } else {
+            source.range(&at, &to, limit)?
+        };
+    }
+    for at in 0..rows.len() {
+        let (row, cell) = &mut rows[at];
+        if cell.has_large() && loaded >= bytes {
+            next = Some(beyond(row, !descends));
+            rows.truncate(at);
+            break;
+        }
+        if cell.has_large() {
+            loaded += cell.texts().map(Text::len).sum::<usize>();
+            *cell = source.load_element(row, cell.clone())?;
+        }
+    }
+    let (from, to) = if descends {
+        (next.unwrap_or(from), to)
+    } else {
+        (from, next.unwrap_or(to))
+    };
+    Ok(Found::Rows { from, to, rows })
+}

@@ -1,0 +1,332 @@
+//! Forwarding, so that a failover is only a pause. See rule 19 (attempts).
+//!
+//! ```text
+//! attempt ─▶ no answer ─▶ a later term fences the region ─▶ ask the owners ─▶ its step has committed: its reply
+//!    ▲                                                                    └─▶ a majority knows of no such step
+//!    └────────────────────────────────────────────────────────────────────────────┘
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::time::{Duration, Instant, sleep};
+
+use super::calls::ask;
+use super::{PAUSE, TIMEOUTS, entry, is_overdue, verdict};
+use crate::base::codec::put_bytes;
+use crate::base::id::{Region, Term};
+use crate::base::wire::Wire;
+use crate::cluster::ClusterView;
+use crate::commands::Answer;
+use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
+use crate::commands::core::spec::Handler;
+use crate::metrics;
+use crate::model::intent::{Intent, Part, reply_to};
+use crate::peer::{Attempt, StepRequest, StepResponse};
+use crate::replication::write::fan_out::Nodes;
+use crate::replication::{Coordinator, Finished, Task};
+use crate::resp::Reply;
+
+/// The most bytes of a command that is sent as an attempt, and of a reply that is kept for one.
+const MOST_BYTES: usize = 256 << 10;
+
+/// The bytes of all replies that a node keeps.
+const KEPT_BYTES: usize = 8 << 20;
+
+/// What the replies of one step take beside their bytes.
+const STEP_BYTES: usize = 128;
+
+/// The replies of the steps that have committed lately.
+pub(super) struct RecentReplies {
+    kept_for: Duration,
+    state: Mutex<Kept>,
+}
+
+struct Kept {
+    steps: VecDeque<(Instant, Part, Bytes)>,
+    bytes: usize,
+    /// None is missing that was concluded after this.
+    complete_since: Instant,
+}
+
+impl RecentReplies {
+    pub fn new(kept_for: Duration) -> RecentReplies {
+        let state = Kept {
+            steps: VecDeque::new(),
+            bytes: 0,
+            complete_since: Instant::now(),
+        };
+        RecentReplies {
+            kept_for,
+            state: Mutex::new(state),
+        }
+    }
+
+    pub fn keep(&self, intent: &Intent) {
+        if intent.replies.is_empty() {
+            return;
+        }
+        // A copy, since the original keeps its whole message in memory.
+        let (replies, mut kept) = (Bytes::copy_from_slice(&intent.replies), self.state.lock());
+        let now = Instant::now();
+        kept.bytes += STEP_BYTES + replies.len();
+        kept.steps.push_back((now, intent.id, replies));
+        while (kept.bytes > KEPT_BYTES
+            || kept
+                .steps
+                .front()
+                .is_some_and(|it| it.0 + self.kept_for < now))
+            && let Some((concluded, _, replies)) = kept.steps.pop_front()
+        {
+            kept.bytes -= STEP_BYTES + replies.len();
+            kept.complete_since = concluded;
+        }
+    }
+}
+
+/// Adds the reply of an attempt to [`Intent::replies`]. One that is too large stays empty.
+pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
+    if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
+        let fits =
+            !matches!(reply, Reply::Long(_)) && !reply.has_long() && reply.weight() <= MOST_BYTES;
+        replies.put_u64(attempt.number);
+        put_bytes(replies, &if fits { reply.to_bytes() } else { Bytes::new() });
+    }
+}
+
+/// Refuses an attempt for another term than this one; `None` if the command would run unfenced.
+pub(super) fn other_term(term: Option<Term>) -> Finished {
+    let reply = Reply::bulk_or_nil(term.map(|term| term.to_bytes()));
+    Finished {
+        outcome: CommandOutcome::NotDone(Obstacle::OtherTerm),
+        ..Finished::reply(reply)
+    }
+}
+
+/// Answers [`StepRequest::Recall`].
+pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepResponse {
+    let intents = coordinator.replica.intents().all().into_iter();
+    let open = intents
+        .filter_map(|it| reply_to(&it.replies, attempt).map(|reply| (it.step(), reply)))
+        .collect();
+    let kept = coordinator.steps.replies.state.lock();
+    let committed = kept
+        .steps
+        .iter()
+        .rev()
+        .find_map(|(_, id, replies)| Some((*id, reply_to(replies, attempt)?)));
+    StepResponse::Recalled {
+        committed,
+        open,
+        complete_ms: kept.complete_since.elapsed().as_millis() as u64,
+    }
+}
+
+/// Forwards a client's command, and sends it again for as long as it is certain not to have been done.
+pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut Task) -> Finished {
+    let deadline = task.deadline(coordinator, Instant::now());
+    let mut is_fenced = true;
+    for tried in 0u32.. {
+        let (view, sent) = (coordinator.view.load_full(), Instant::now());
+        let attempt =
+            (is_fenced && can_be_recalled(coordinator, &view, region, task)).then(|| Attempt {
+                number: coordinator.steps.next_number(),
+                term: coordinator.replica.terms().latest(region.partition),
+            });
+        if attempt != task.step_options().attempt {
+            task.step_mut().options.attempt = attempt;
+        }
+        let finished = coordinator.send(region, task, None).await;
+        match (finished.outcome, attempt) {
+            (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => {
+                is_fenced =
+                    Box::pin(agree_on_term(coordinator, region, attempt, finished.reply)).await;
+            }
+            (CommandOutcome::NotDone(Obstacle::TooLate), _) => {}
+            (CommandOutcome::Unknown(Uncertainty::Silent), Some(attempt)) => {
+                match Box::pin(recall(coordinator, &view, region, attempt, sent)).await {
+                    Some(Some((part, reply))) => {
+                        return Finished::done(reply, Some((part.region, part.dot)));
+                    }
+                    Some(None) => metrics::RESENT_COMMANDS.increment(),
+                    None => {
+                        metrics::UNKNOWN_OUTCOMES.increment();
+                        return finished;
+                    }
+                }
+            }
+            _ => return finished,
+        }
+        if let Some(tried) = tried.checked_sub(2) {
+            if is_overdue(coordinator, deadline) {
+                break;
+            }
+            Box::pin(coordinator.terms.step_back(tried)).await;
+        }
+    }
+    Finished::not_done("the coordinator of these keys could not run the command in time")
+}
+
+/// Whether a command writes, and its having committed is all that its reply promises.
+fn can_be_recalled(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    let owners = view.ring.owner_count(region);
+    matches!(task.spec.in_step(), Handler::Write(_))
+        && view.has_steps()
+        && view.is_member(view.me)
+        && !task.quorum.report
+        && !entry::is_weak(coordinator, view, region, task)
+        && !coordinator
+            .quorums
+            .write(task, owners)
+            .exceeds_majority(owners)
+        && task.args.iter().map(Bytes::len).sum::<usize>() <= MOST_BYTES
+}
+
+/// Takes the coordinator's term from [`other_term`], or has it claim a later one. Returns whether to make another attempt.
+async fn agree_on_term(
+    coordinator: &Arc<Coordinator>,
+    region: Region,
+    attempt: Attempt,
+    reply: Reply,
+) -> bool {
+    let Reply::Bulk(term) = reply else {
+        return false;
+    };
+    match Term::from_bytes(term) {
+        Ok(term) if term > attempt.term => coordinator
+            .replica
+            .terms()
+            .adopt(region.partition, term)
+            .is_ok(),
+        _ => {
+            supersede(coordinator, region, attempt.term).await;
+            true
+        }
+    }
+}
+
+async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
+    let Some(node) = coordinator.view.load().coordinator(region.partition) else {
+        return false;
+    };
+    let request = StepRequest::Supersede { region, term };
+    matches!(
+        ask(
+            coordinator,
+            node,
+            request,
+            Instant::now() + coordinator.timeout
+        )
+        .await,
+        StepResponse::Done
+    )
+}
+
+/// What became of an attempt: a part of its step and its reply, or nothing. The outer `None` means that this is unknown.
+type Recalled = Option<Option<(Part, Reply)>>;
+
+async fn recall(
+    coordinator: &Arc<Coordinator>,
+    then: &ClusterView,
+    region: Region,
+    attempt: Attempt,
+    sent: Instant,
+) -> Recalled {
+    let (deadline, mut is_closed) = (Instant::now() + coordinator.timeout * (TIMEOUTS - 1), false);
+    loop {
+        is_closed = is_closed || supersede(coordinator, region, attempt.term).await;
+        if is_closed
+            && let Some(recalled) = ask_owners(coordinator, then, region, attempt, sent).await
+        {
+            return recalled;
+        }
+        // Until its time limit has passed, the attempt could still begin after the client was told.
+        let is_cut_off = !coordinator.view.load().reaches_majority(region)
+            && sent.elapsed() > coordinator.timeout * 2 + PAUSE;
+        if is_cut_off || is_overdue(coordinator, deadline) {
+            return None;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// `None` if it is worth asking again.
+async fn ask_owners(
+    coordinator: &Arc<Coordinator>,
+    then: &ClusterView,
+    region: Region,
+    attempt: Attempt,
+    sent: Instant,
+) -> Option<Recalled> {
+    let (view, deadline) = (
+        coordinator.view.load_full(),
+        Instant::now() + coordinator.timeout,
+    );
+    let mut owners: Nodes = view
+        .holders(region)
+        .into_iter()
+        .chain(then.holders(region))
+        .collect();
+    owners.sort_unstable();
+    owners.dedup();
+    let asking = |node| async move {
+        (
+            node,
+            ask(
+                coordinator,
+                node,
+                StepRequest::Recall {
+                    attempt: attempt.number,
+                },
+                deadline,
+            )
+            .await,
+        )
+    };
+    let mut answers: FuturesUnordered<_> = owners.into_iter().map(asking).collect();
+    let done = |part: Part, reply: Bytes| {
+        Some(
+            Reply::from_bytes(reply)
+                .ok()
+                .map(|reply| Some((part, reply))),
+        )
+    };
+    let mut certain = Nodes::new();
+    while [then, &view]
+        .iter()
+        .any(|view| !view.is_majority(region, |node| certain.contains(&node)))
+    {
+        let (
+            node,
+            StepResponse::Recalled {
+                committed,
+                open,
+                complete_ms,
+            },
+        ) = answers.next().await?
+        else {
+            continue;
+        };
+        // Two clocks may differ in pace by 5 %.
+        if Duration::from_millis(complete_ms - complete_ms / 16) > sent.elapsed() {
+            certain.push(node);
+        }
+        if let Some((part, reply)) = committed {
+            return done(part, reply);
+        }
+        for (parts, reply) in open {
+            if verdict::outcome(coordinator, &parts).await? {
+                return done(*parts.first()?, reply);
+            }
+        }
+    }
+    Some(Some(None))
+}

@@ -1,0 +1,665 @@
+//! Rounds: commands whose keys all have this coordinator, run in order over one draft and committed as one step.
+
+use std::cell::{LazyCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+use tokio::time::{Instant, timeout};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::ballot::{self, Ballot, Failure};
+use super::entry::{self, LOCKED};
+use super::locks::{Guard, KeyIds, Waiter};
+use super::{PAUSE, is_overdue, resend, takeover};
+use crate::base::headroom::HEADROOM;
+use crate::base::id::{Db, Partition, Region, Term};
+use crate::cluster::ClusterView;
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Group, Handler};
+use crate::commands::{Answer, Call, CommandError};
+use crate::metrics;
+use crate::model::intent::{KeyId, Part};
+use crate::model::{Delta, Draft, Fault, KeySet, View};
+use crate::replica::{Demand, Length, StepScope};
+use crate::replication::load::Entered;
+use crate::replication::pubsub::events::Noted;
+use crate::replication::scripts::{script, transaction};
+use crate::replication::trace::{self, Step, Trace};
+use crate::replication::{Coordinator, Finished, Started, Task};
+
+/// The most commands of a round, and their bytes. More would keep the first ones waiting.
+const MOST: (usize, usize) = (128, 256 << 10);
+
+/// What an argument counts beside its bytes: it may be an element.
+const ARGUMENT_BYTES: usize = 128;
+
+/// A command that waits for its round.
+pub(super) struct Job {
+    task: Task,
+    home: Region,
+    /// The keys that it names, and those that it has turned out to use.
+    pub keys: KeyIds,
+    /// Jobs share a round only if these are equal. `None` if it runs alone.
+    class: Option<(Db, Partition, Quorum, bool)>,
+    has_script: bool,
+    /// It looks at stored dots or digests, which a draft does not keep up to date.
+    needs_stored_rows: bool,
+    bytes: usize,
+    began: Instant,
+    trace: Option<Trace>,
+    done: oneshot::Sender<Started>,
+    _entered: Entered,
+}
+
+/// Jobs that hold their keys together.
+pub(super) struct Round {
+    pub guard: Guard,
+    #[allow(
+        clippy::vec_box,
+        reason = "jobs are large, and come from the queue in boxes"
+    )]
+    jobs: Vec<Box<Job>>,
+    bytes: usize,
+    has_script: bool,
+}
+
+/// Hashes of scripts that have come to an end here. Any other runs alone: the commands in the round of an endless one would get
+/// no `BUSY`.
+pub(super) struct KnownScripts(Vec<AtomicU64>);
+
+impl Default for KnownScripts {
+    fn default() -> KnownScripts {
+        KnownScripts((0..1_024).map(|_| AtomicU64::new(0)).collect())
+    }
+}
+
+impl KnownScripts {
+    fn place_of(&self, task: &Task) -> Option<(&AtomicU64, u64)> {
+        let hash = script::is(task.spec).then(|| xxh3_64(&script::name_of(&task.call())))?;
+        Some((self.0.get(hash as usize % self.0.len())?, hash))
+    }
+
+    fn admits(&self, task: &Task) -> bool {
+        self.place_of(task)
+            .is_none_or(|(place, hash)| place.load(Ordering::Relaxed) == hash)
+    }
+
+    fn note(&self, task: &Task) {
+        self.place_of(task)
+            .inspect(|(place, hash)| place.store(*hash, Ordering::Relaxed));
+    }
+}
+
+/// What the jobs of a round have done to its draft.
+struct Evaluated {
+    answers: Vec<Answer>,
+    terms: BTreeMap<Region, Term>,
+    /// The head rows of the collections that were changed.
+    heads: Vec<Bytes>,
+}
+
+/// Why a draft was dropped.
+enum Dropped {
+    /// The job at this position failed in a way that cannot be undone.
+    Job(usize, CommandError),
+    /// A key is locked by another step, or its region is not fenced here.
+    Contended,
+    Fault(Fault),
+}
+
+impl From<Fault> for Dropped {
+    fn from(fault: Fault) -> Dropped {
+        Dropped::Fault(fault)
+    }
+}
+
+/// Queues a task for a round.
+pub(super) fn submit(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    home: Region,
+    mut task: Task,
+    keys: KeyIds,
+    entered: Entered,
+) -> Started {
+    let (done, started) = oneshot::channel();
+    let trace = Trace::current();
+    // The client's next command is to see what blocked clients have taken.
+    task.is_followed &= !coordinator.waiters.is_awaited(&task);
+    let is_followed = task.is_followed;
+    if is_followed {
+        coordinator
+            .steps
+            .rerouted
+            .followed
+            .fetch_add(1, Ordering::SeqCst);
+    }
+    let is_internal =
+        task.spec.name.starts_with('.') && !script::is(task.spec) && !transaction::is(task.spec);
+    let class = (
+        task.db,
+        view.group(home.partition),
+        task.quorum,
+        task.step_options().one_database,
+    );
+    let job = Job {
+        class: (trace.is_none() && coordinator.steps.known_scripts.admits(&task)).then_some(class),
+        has_script: script::is(task.spec) || transaction::has_scripts(&task),
+        needs_stored_rows: is_internal
+            || task.spec.group == Group::Dynamo
+            || transaction::watches(&task),
+        bytes: task.args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum(),
+        began: Instant::now(),
+        _entered: entered,
+        task,
+        home,
+        keys,
+        trace,
+        done,
+    };
+    enqueue(coordinator, Waiter::Job(Box::new(job)), false);
+    let finished = Box::pin(async move {
+        match started.await {
+            Ok(Started::Done(finished)) => finished,
+            Ok(Started::Later(later)) => later.await,
+            _ => Finished::unknown("this node is stopping"),
+        }
+    });
+    if is_followed {
+        Started::Replicating(finished)
+    } else {
+        Started::Later(finished)
+    }
+}
+
+/// Queues a waiter, last or `first`.
+pub(super) fn enqueue(coordinator: &Arc<Coordinator>, waiter: Waiter, first: bool) {
+    if coordinator.steps.locks.enqueue(waiter, first) {
+        coordinator
+            .env
+            .spawn(Box::pin(dispatch(coordinator.clone())));
+    }
+}
+
+/// Hands out locks for as long as there are waiters.
+async fn dispatch(coordinator: Arc<Coordinator>) {
+    let locks = &coordinator.steps.locks;
+    let busy = |job: &Job| {
+        let partitions = coordinator.replica.partitions();
+        coordinator
+            .scripts
+            .running
+            .busy_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
+    };
+    loop {
+        // Connections that are ready add their commands first.
+        yield_now().await;
+        let now = Instant::now();
+        let is_late = |job: &Job| {
+            now > job.began + PAUSE
+                && is_overdue(&coordinator, job.task.deadline(&coordinator, job.began))
+        };
+        let pass = locks.pass(|job| is_late(job) || busy(job).is_some());
+        for (guard, turn) in pass.turns {
+            drop(turn.send(guard));
+        }
+        for job in pass.expelled {
+            let refusal =
+                busy(&job).map_or_else(|| entry::timed_out(&job.task, LOCKED), Finished::from);
+            job.end(&coordinator, Started::Done(refusal));
+        }
+        let mut rounds = pass.rounds.into_iter().map(|round| {
+            let trace = round.jobs.first().and_then(|job| job.trace.clone());
+            Trace::within(trace, round.run(coordinator.clone()))
+        });
+        // A dispatcher that is done runs the last round itself, which saves waking a thread.
+        let own = (!pass.goes_on).then(|| rounds.next_back());
+        rounds.for_each(|round| coordinator.env.spawn(round));
+        match own {
+            Some(Some(round)) => return round.await,
+            Some(None) => return,
+            None => {}
+        }
+        let _ = timeout(PAUSE, locks.changed.notified()).await;
+    }
+}
+
+/// Reads several keys at one moment, if they are free and this node holds leases on them.
+pub(super) fn read_at_once(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    task: &Task,
+    keys: &KeyIds,
+    read: fn(&Call, &mut View) -> Answer,
+) -> Option<Finished> {
+    let is_busy = || coordinator.steps.locks.is_busy(|| keys.clone());
+    if task.call().reads_undeclared_keys() || transaction::sees(task.spec) || is_busy() {
+        return None;
+    }
+    let regions: BTreeSet<Region> = keys
+        .iter()
+        .map(|key| key.region(coordinator.replica.partitions()))
+        .collect();
+    let is_leased = |region: &Region| {
+        (view.is_sole(*region) || coordinator.leases.hold_and_renew(view, *region))
+            && coordinator.steps.fences.term(*region).is_some()
+    };
+    let scope = StepScope {
+        db: task.db,
+        databases: 0,
+        regions: regions.clone(),
+        demand: Demand {
+            keys: &|| keys.iter().map(|key| key.1).collect(),
+            length: coordinator.length_of(task),
+            may_refuse: true,
+        },
+        now: &|| coordinator.env.now_ms(),
+    };
+    // Checked while the regions are held: a step keeps its locks until all its deltas are applied.
+    let answer = coordinator.replica.view_step(scope, |rows| {
+        (regions.iter().all(is_leased) && !is_busy())
+            .then(|| read(&task.call(), rows))
+            .transpose()
+    });
+    let answer = answer.transpose()?;
+    metrics::LEASED_READS.increment();
+    trace::note(Step::Leased);
+    Some(finished_with(task, answer))
+}
+
+/// Runs a task over a draft, whether it reads or writes.
+pub(super) fn perform(
+    coordinator: &Coordinator,
+    task: &Task,
+    draft: &mut Draft,
+    noted: &mut Noted,
+    digest_offset: &dyn Fn(&Bytes) -> u128,
+) -> Answer {
+    let call = task.call();
+    match task.spec.in_step() {
+        Handler::Read(_) if transaction::sees(task.spec) => {
+            draft.read(|view| coordinator.see(&call, view))
+        }
+        Handler::Read(read) => draft.read(|view| read(&call, view)),
+        Handler::Write(write) => coordinator.unless_damaged(task.spec, || {
+            draft.in_database(task.db, |draft| {
+                coordinator.change_watched(&call, write, draft, noted, digest_offset)
+            })
+        }),
+        _ => Err(Obstacle::OtherRegion.into()),
+    }
+}
+
+/// The result of a task that has this answer.
+pub(super) fn finished_with(task: &Task, answer: Answer) -> Finished {
+    match (answer, task.spec.in_step()) {
+        // The reply shares its values with the cache, and takes their memory only when it is encoded.
+        (Ok(reply), Handler::Read(_)) if HEADROOM.is_limited() => HEADROOM
+            .check(reply.memory())
+            .map_or_else(Finished::from, |()| reply.into()),
+        (Ok(reply), _) => Finished::done(reply, None),
+        (Err(error), _) => error.into(),
+    }
+}
+
+impl Job {
+    fn end(self, coordinator: &Coordinator, started: Started) {
+        if self.task.is_followed {
+            coordinator
+                .steps
+                .rerouted
+                .followed
+                .fetch_sub(1, Ordering::SeqCst);
+        }
+        drop(self.done.send(started));
+    }
+
+    /// Has its client route it again. Call it while its keys are locked.
+    fn reroute(self, coordinator: &Arc<Coordinator>) {
+        let turn = coordinator.steps.rerouted.turn_of(&self.task);
+        let started = entry::reroute(coordinator, self.task.clone(), self.began, turn);
+        self.end(coordinator, started);
+    }
+
+    fn may_run_under(&self, term: Term) -> bool {
+        self.task
+            .step_options()
+            .attempt
+            .is_none_or(|attempt| attempt.term == term)
+    }
+
+    /// Runs it over a round's draft. The inner error is its reply, and the outer one drops the draft.
+    fn perform(
+        &self,
+        coordinator: &Coordinator,
+        draft: &mut Draft,
+        noted: &mut Noted,
+    ) -> Result<Answer, CommandError> {
+        if let Err(late) = coordinator.check_time(&self.task) {
+            return Ok(Err(late));
+        }
+        draft.save();
+        match perform(coordinator, &self.task, draft, noted, &|head| {
+            coordinator.watched.digest_offset(head)
+        }) {
+            Err(error)
+                if self.has_script
+                    || transaction::is(self.task.spec)
+                    || matches!(error, CommandError::Fault(_)) =>
+            {
+                Err(error)
+            }
+            answer => Ok(answer.inspect_err(|_| draft.go_back())),
+        }
+    }
+}
+
+impl Round {
+    pub fn new(guard: Guard) -> Round {
+        Round {
+            guard,
+            jobs: Vec::new(),
+            bytes: 0,
+            has_script: false,
+        }
+    }
+
+    /// Whether a job may join. Unless it `shares_keys`, a plain command does not wait for a script, which may be slow.
+    pub fn takes(&self, job: &Job, shares_keys: bool) -> bool {
+        job.class.is_some()
+            && self
+                .jobs
+                .first()
+                .is_some_and(|first| first.class == job.class)
+            && (self.jobs.len() < MOST.0 && self.bytes + job.bytes <= MOST.1)
+            && (shares_keys || self.has_script == job.has_script)
+            && !(job.needs_stored_rows && (shares_keys || self.has_script))
+    }
+
+    pub fn push(&mut self, job: Box<Job>) {
+        self.bytes += job.bytes;
+        self.has_script |= job.has_script;
+        self.jobs.push(job);
+    }
+
+    async fn run(mut self, coordinator: Arc<Coordinator>) {
+        trace::note(Step::Locked);
+        let mut noted = Vec::new();
+        while !self.jobs.is_empty() {
+            let dropped = match self.evaluate(&coordinator, &mut noted) {
+                Ok((evaluated, deltas)) => {
+                    return self.commit(&coordinator, evaluated, deltas, noted).await;
+                }
+                Err(dropped) => dropped,
+            };
+            noted
+                .iter_mut()
+                .for_each(|noted| coordinator.discard(noted));
+            metrics::STEP_RESTARTS.increment();
+            let (at, error) = match dropped {
+                Dropped::Job(at, error) => (at, error),
+                Dropped::Fault(fault) if self.jobs.len() == 1 => (0, fault.into()),
+                // Alone, a job may fit into memory, or be a removal that a full disk takes.
+                Dropped::Fault(_) => {
+                    self.jobs.iter_mut().for_each(|job| job.class = None);
+                    return self.start_over(&coordinator);
+                }
+                Dropped::Contended => return self.start_over(&coordinator),
+            };
+            self.jobs
+                .remove(at)
+                .end(&coordinator, Started::Done(error.into()));
+        }
+    }
+
+    /// Puts the jobs that can still run here at the head of the queue, and reroutes the others.
+    fn start_over(self, coordinator: &Arc<Coordinator>) {
+        let (steps, mut staying) = (&coordinator.steps, Vec::new());
+        let is_fenced = |key: &KeyId| {
+            steps
+                .fences
+                .term(key.region(coordinator.replica.partitions()))
+                .is_some()
+        };
+        for mut job in self.jobs {
+            let is_at_home = steps
+                .fences
+                .term(job.home)
+                .is_some_and(|term| job.may_run_under(term));
+            if !is_at_home || steps.rerouted.holds_up(&job.task) {
+                job.reroute(coordinator);
+            } else if job.keys.iter().all(is_fenced) {
+                staying.push(job);
+            } else {
+                job.task.step_mut().spans = true;
+                job.reroute(coordinator);
+            }
+        }
+        staying
+            .into_iter()
+            .rev()
+            .for_each(|job| enqueue(coordinator, Waiter::Job(job), true));
+    }
+
+    fn evaluate(
+        &mut self,
+        coordinator: &Coordinator,
+        noted: &mut Vec<Noted>,
+    ) -> Result<(Evaluated, Vec<(Part, Delta)>), Dropped> {
+        let Round { guard, jobs, .. } = self;
+        let (steps, replica) = (&coordinator.steps, &coordinator.replica);
+        let named: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
+        let regions = named.iter().map(|key| key.region(replica.partitions()));
+        let keys = LazyCell::new(|| named.iter().map(|key| key.1).collect::<KeySet>());
+        let (first, alone) = (&jobs[0].task, jobs.len() == 1);
+        let scope = StepScope {
+            db: first.db,
+            databases: if first.step_options().one_database {
+                0
+            } else {
+                coordinator.databases
+            },
+            regions: regions.chain(jobs.iter().map(|job| job.home)).collect(),
+            demand: Demand {
+                keys: &|| KeySet::clone(&keys),
+                length: if alone {
+                    coordinator.length_of(first)
+                } else {
+                    Length::Any
+                },
+                may_refuse: true,
+            },
+            now: &|| coordinator.env.now_ms(),
+        };
+        let prefetched = jobs
+            .iter()
+            .filter(|_| !alone)
+            .filter_map(|job| job.task.spec.keys.single(&job.task.args));
+        replica.look_at(first.db, prefetched);
+        noted.resize_with(jobs.len(), Noted::default);
+        let used = RefCell::default();
+        let (evaluated, deltas) = replica.draft_step(scope, &used, |draft| {
+            let (mut answers, mut failed) = (Vec::with_capacity(jobs.len()), None);
+            for (at, (job, noted)) in jobs.iter_mut().zip(&mut *noted).enumerate() {
+                let performed = job.perform(coordinator, draft, noted);
+                add_keys(&mut job.keys, &mut used.borrow_mut());
+                match performed {
+                    Ok(answer) => answers.push(answer),
+                    Err(error) => failed = Some(Dropped::Job(at, error)),
+                }
+                if failed.is_some() {
+                    break;
+                }
+            }
+            failed.map_or(Ok(()), Err)?;
+            // Terms before locks: a takeover marks the keys in doubt before it publishes its term.
+            let terms = draft
+                .regions()
+                .iter()
+                .map(|region| Some((*region, steps.fences.term(*region)?)));
+            let terms: BTreeMap<Region, Term> =
+                terms.collect::<Option<_>>().ok_or(Dropped::Contended)?;
+            let is_in_place = |job: &Job| {
+                terms
+                    .get(&job.home)
+                    .is_some_and(|term| job.may_run_under(*term))
+                    && !steps.rerouted.holds_up(&job.task)
+            };
+            let all: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
+            if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
+                return Err(Dropped::Contended);
+            }
+            noted[0].expired = draft.outlived();
+            Ok(Evaluated {
+                answers,
+                terms,
+                heads: draft.changed_collections().cloned().collect(),
+            })
+        })?;
+        trace::note(Step::Evaluated);
+        // Both ascend by region, and have all that the draft held.
+        let parts = deltas.into_iter().zip(&evaluated.terms);
+        let parts = parts
+            .map(|((dot, delta), (&region, &term))| (Part { region, term, dot }, delta))
+            .collect();
+        Ok((evaluated, parts))
+    }
+
+    async fn commit(
+        self,
+        coordinator: &Arc<Coordinator>,
+        evaluated: Evaluated,
+        deltas: Vec<(Part, Delta)>,
+        mut noted: Vec<Noted>,
+    ) {
+        let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
+        let committed = if deltas.is_empty() {
+            let terms: Vec<_> = evaluated
+                .terms
+                .iter()
+                .map(|(region, term)| (*region, *term))
+                .collect();
+            takeover::confirm(coordinator, &terms)
+                .await
+                .then_some(None)
+                .ok_or(Failure::Aborted)
+        } else {
+            let mut replies = BytesMut::new();
+            for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
+                resend::put_reply(&job.task, answer, &mut replies);
+            }
+            ballot::commit(coordinator, deltas, replies.freeze(), self.jobs.len())
+                .await
+                .map(Some)
+        };
+        let failure = match committed {
+            Ok(ballot) => {
+                noted
+                    .into_iter()
+                    .for_each(|noted| coordinator.tell_of(noted));
+                return self.reply(coordinator, evaluated, &parts, ballot).await;
+            }
+            Err(failure) => failure,
+        };
+        noted
+            .iter_mut()
+            .for_each(|noted| coordinator.discard(noted));
+        for job in self.jobs {
+            match (&failure, job.task.spec.in_step()) {
+                (Failure::Aborted, _) | (_, Handler::Read(_)) => job.reroute(coordinator),
+                (Failure::Fault(fault), _) => job.end(
+                    coordinator,
+                    Started::Done(CommandError::from(fault.clone()).into()),
+                ),
+                (Failure::Unknown(why), _) => {
+                    job.end(coordinator, Started::Done(ballot::unknown(why)))
+                }
+            }
+        }
+    }
+
+    /// Releases the locks of a round that has committed, and ends its jobs.
+    async fn reply(
+        self,
+        coordinator: &Arc<Coordinator>,
+        evaluated: Evaluated,
+        parts: &[Part],
+        ballot: Option<Ballot>,
+    ) {
+        let Round { guard, jobs, .. } = self;
+        drop(guard);
+        metrics::LOCAL_STEPS.add(jobs.len() as u64);
+        let copies = match ballot {
+            Some(ballot) => ballot.reach(jobs[0].task.quorum).await,
+            None => Ok([coordinator.view.load().me].into_iter().collect()),
+        };
+        let partitions = coordinator.replica.partitions();
+        for (job, answer) in jobs.into_iter().zip(evaluated.answers) {
+            let writes = answer.is_ok() && matches!(job.task.spec.in_step(), Handler::Write(_));
+            coordinator.steps.known_scripts.note(&job.task);
+            let mut finished = finished_with(&job.task, answer);
+            if !writes {
+                job.end(coordinator, Started::Done(finished));
+                continue;
+            }
+            let part_of = |key: &KeyId| {
+                parts.get(
+                    parts
+                        .binary_search_by_key(&key.region(partitions), |it| it.region)
+                        .ok()?,
+                )
+            };
+            finished.wrote = match &job.keys[..] {
+                [key] if !job.has_script => part_of(key).map(|part| (part.region, part.dot)).into(),
+                keys => {
+                    let own: BTreeSet<&Part> = if job.has_script {
+                        parts.iter().collect()
+                    } else {
+                        keys.iter().filter_map(part_of).collect()
+                    };
+                    Vec::from_iter(own.iter().map(|part| (part.region, part.dot))).into()
+                }
+            };
+            let finished = match &copies {
+                Ok(nodes) if job.task.quorum.report => {
+                    let need = coordinator.quorums.write(
+                        &job.task,
+                        coordinator.view.load().ring.owner_count(job.home),
+                    );
+                    coordinator.reported(finished, job.home, need.replicas, nodes.iter().copied())
+                }
+                Ok(_) => finished,
+                Err(why) => ballot::unknown(why),
+            };
+            let mut started = Started::Done(finished);
+            if coordinator.waiters.queues().any() {
+                // A script may have used a key that an earlier job had brought into the draft.
+                let is_own = |head: &&Bytes| {
+                    job.keys.len() != 1
+                        || job.has_script
+                        || KeyId::of_row(head).as_ref() == job.keys.first()
+                };
+                let heads = evaluated.heads.iter().filter(is_own).cloned().collect();
+                started = coordinator
+                    .waiters
+                    .serving_changed(&job.task, heads, started);
+            }
+            job.end(coordinator, started);
+        }
+    }
+}
+
+/// Moves the keys that a job has `used` to those that it locks.
+fn add_keys(keys: &mut KeyIds, used: &mut Vec<KeyId>) {
+    if !used.is_empty() && used[..] != keys[..] {
+        keys.extend_from_slice(used);
+        keys.sort_unstable();
+        keys.dedup();
+    }
+    used.clear();
+}

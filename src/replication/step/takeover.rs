@@ -1,0 +1,551 @@
+//! Takeovers: before a node runs a step in a region, it decides all parts of earlier terms. See rule 18 (fences).
+//!
+//! ```text
+//! claim a term ─▶ gather fences, intents and rows from a majority ─▶ store the fence on a majority ─▶ serve
+//! ```
+//!
+//! The fence keeps every part that the majority has and that no earlier fence has rejected. The keys of the intents stay locked
+//! until their [outcome](super::verdict) is known. A takeover begins with the first command that needs it, and covers all
+//! regions of that database which have the same owners.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::calls::{self, ask};
+use super::{PAUSE, TIMEOUTS, acceptor, is_overdue};
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::cluster::{ClusterView, STEPS};
+use crate::metrics;
+use crate::model::KeySet;
+use crate::model::intent::{Fence, Intent};
+use crate::peer::{Gathered, StepRequest, StepResponse};
+use crate::replica::Intake;
+use crate::replication::repair::throttle::Work;
+use crate::replication::trace::{self, Step};
+use crate::replication::write::fan_out::Nodes;
+use crate::replication::{Coordinator, CoordinatorCore};
+
+/// Regions that are pulled from one peer side by side.
+const SIDE_BY_SIDE: usize = 16;
+
+/// The regions in which this node's fence is stored on a majority.
+pub(super) struct Fences {
+    core: Arc<CoordinatorCore>,
+    me: NodeId,
+    /// By database and partition: the number of its term, or 0.
+    terms: Vec<AtomicU64>,
+    /// The databases and groups that are being taken over.
+    under_way: Mutex<BTreeSet<(Db, Partition)>>,
+    ended: Notify,
+    pub found_intents: Notify,
+}
+
+/// Why a region is not fenced here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Unfenced {
+    /// Another node coordinates it now.
+    Moved,
+    /// Too few of its owners are reachable, or this node cannot act as one.
+    NoMajority,
+    /// The takeover has not ended in time.
+    Late,
+}
+
+impl Fences {
+    pub fn new(core: &Arc<CoordinatorCore>) -> Fences {
+        let count = usize::from(core.databases) * usize::from(core.replica.partitions().count());
+        Fences {
+            core: core.clone(),
+            me: core.view.load().me,
+            terms: (0..count).map(|_| AtomicU64::new(0)).collect(),
+            under_way: Mutex::default(),
+            ended: Notify::new(),
+            found_intents: Notify::new(),
+        }
+    }
+
+    /// The term of this node's fence, unless a later one is known, or this node may have lost something.
+    #[inline]
+    pub fn term(&self, region: Region) -> Option<Term> {
+        let term = Term {
+            number: self.place(region)?.load(Ordering::SeqCst),
+            node: self.me,
+        };
+        let replica = &self.core.replica;
+        (term.number > 0
+            && replica.terms().latest(region.partition) == term
+            && !replica.identity().is_doubted()
+            && replica.intake().check_sound().is_ok())
+        .then_some(term)
+    }
+
+    /// Gives up the fence of this term.
+    pub fn resign(&self, region: Region, term: Term) {
+        if let Some(place) = self.place(region).filter(|_| term.node == self.me) {
+            let _ = place.compare_exchange(term.number, 0, Ordering::SeqCst, Ordering::SeqCst);
+        }
+    }
+
+    pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
+        let may_serve = new.has_steps() && new.counts(self.me);
+        for partition in new.ring.partitions().iter() {
+            let has_moved = old.coordinator(partition) == Some(self.me)
+                && new.coordinator(partition) != Some(self.me);
+            for db in 0..self.core.databases {
+                let region = Region {
+                    db: Db(db as u8),
+                    partition,
+                };
+                if let Some(place) = self
+                    .place(region)
+                    .filter(|place| place.load(Ordering::SeqCst) > 0)
+                    && (!may_serve
+                        || has_moved
+                        || !old.owns_region(region)
+                        || !new.owns_region(region))
+                {
+                    place.store(0, Ordering::SeqCst);
+                }
+            }
+        }
+    }
+
+    fn place(&self, region: Region) -> Option<&AtomicU64> {
+        let partitions = usize::from(self.core.replica.partitions().count());
+        self.terms
+            .get(usize::from(region.db.0) * partitions + usize::from(region.partition.0))
+    }
+}
+
+/// Whether this node could take a region over now.
+pub(super) fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
+    region.db != Db::OWN
+        && view.owns_region(region)
+        && view.counts(view.me)
+        && view.has_majority(region)
+        && coordinator.replica.intake().takes(Intake::Removals)
+}
+
+/// Takes a region over unless that is done, for as long as it `is_wanted`. One that `insists` waits for a fresh view to show a majority.
+pub(super) async fn await_fence(
+    coordinator: &Arc<Coordinator>,
+    region: Region,
+    (deadline, insists): (Instant, bool),
+    is_wanted: impl Fn() -> bool,
+) -> Result<Term, Unfenced> {
+    let (fences, mut has_begun) = (&coordinator.steps.fences, false);
+    loop {
+        let mut ended = pin!(fences.ended.notified());
+        ended.as_mut().enable();
+        {
+            let view = coordinator.view.load();
+            match fences.term(region) {
+                Some(term) if view.has_majority(region) => return Ok(term),
+                _ if !is_wanted() => return Err(Unfenced::Moved),
+                _ if is_overdue(coordinator, deadline) => return Err(Unfenced::Late),
+                _ if is_possible(coordinator, &view, region) => begin(coordinator, &view, region),
+                _ if insists && coordinator.is_view_fresh() => {}
+                // An owner that is live will be ready soon.
+                _ if view.is_proxy(region) && view.has_majority(region) => {}
+                _ => return Err(Unfenced::NoMajority),
+            }
+        }
+        if !std::mem::replace(&mut has_begun, true) {
+            trace::note(Step::Claims(region.partition));
+        }
+        let _ = timeout(PAUSE, ended).await;
+    }
+}
+
+/// Like [`await_fence`], for a region that this node coordinates by its own view.
+pub(super) async fn await_own_fence(
+    coordinator: &Arc<Coordinator>,
+    region: Region,
+    deadline: Instant,
+) -> Result<Term, Unfenced> {
+    let is_own = || {
+        coordinator.view.load().coordinator(region.partition) == Some(coordinator.steps.fences.me)
+    };
+    await_fence(coordinator, region, (deadline, false), is_own).await
+}
+
+/// Waits until the rows of these regions have all committed steps of earlier terms, where this node can see to that.
+/// Returns `false` if that has not happened in time.
+pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
+    if !coordinator.view.load().has_steps() {
+        return true;
+    }
+    let deadline = Instant::now() + coordinator.timeout * TIMEOUTS;
+    regions
+        .iter()
+        .for_each(|region| _ = term_or_begin(coordinator, *region));
+    for region in regions {
+        let fenced = await_own_fence(coordinator, *region, deadline).await;
+        while fenced.is_ok() && coordinator.steps.locks.has_doubts_in(*region) {
+            if is_overdue(coordinator, deadline) {
+                return false;
+            }
+            sleep(PAUSE).await;
+        }
+        if fenced == Err(Unfenced::Late) {
+            return false;
+        }
+    }
+    true
+}
+
+/// The term of this node's fence. Without one it begins a takeover, if it coordinates the region.
+pub fn term_or_begin(coordinator: &Arc<Coordinator>, region: Region) -> Option<Term> {
+    let (term, view) = (
+        coordinator.steps.fences.term(region),
+        coordinator.view.load(),
+    );
+    if term.is_none()
+        && view.coordinator(region.partition) == Some(view.me)
+        && is_possible(coordinator, &view, region)
+    {
+        begin(coordinator, &view, region);
+    }
+    term
+}
+
+/// Whether no later coordinator had committed anything in these regions when this was called.
+pub async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> bool {
+    let view = coordinator.view.load_full();
+    let mut unleased = BTreeMap::new();
+    for &(region, term) in terms {
+        // So many others, with this node, meet every majority.
+        let others = view.ring.owner_count(region).saturating_sub(1) / 2;
+        if others > 0 && !coordinator.leases.hold_and_renew(&view, region) {
+            unleased.insert((region.partition, others), (region, term, others));
+        }
+    }
+    let unleased: Vec<_> = unleased.into_values().collect();
+    (unleased.is_empty()
+        || Box::pin(coordinator.terms.outlived(&unleased))
+            .await
+            .is_empty())
+        && terms
+            .iter()
+            .all(|(region, term)| coordinator.steps.fences.term(*region) == Some(*term))
+}
+
+/// Fences a region with a later term than `term`, so that nothing more is chosen under that one.
+pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
+    // A new term would abort the script, which may be the command in question.
+    if coordinator.scripts.running.holding(region).is_some() {
+        return false;
+    }
+    coordinator.terms.adopt(region.partition, term);
+    coordinator.steps.fences.resign(region, term);
+    let fenced = await_own_fence(
+        coordinator,
+        region,
+        Instant::now() + coordinator.timeout / 2,
+    )
+    .await;
+    fenced.is_ok_and(|own| own > term)
+}
+
+/// Copies a peer's fences and intents, for a node that comes to count as an owner. Call it before pulling that peer's rows.
+pub async fn inherit(
+    coordinator: &Arc<Coordinator>,
+    peer: NodeId,
+    partitions: &[Partition],
+) -> bool {
+    if !coordinator.view.load().can(peer, STEPS) {
+        return true;
+    }
+    let claims = partitions
+        .iter()
+        .map(|partition| (*partition, Term::NONE))
+        .collect();
+    let committer = coordinator.replica.committer();
+    gather(coordinator, peer, None, claims).await.is_some()
+        && committer.wait(committer.last()).await.is_ok()
+}
+
+/// Waits without a thread while a slow script or long work holds a region.
+pub(super) async fn await_region(coordinator: &Coordinator, region: Region) {
+    while coordinator.scripts.running.holding(region).is_some() {
+        sleep(PAUSE).await;
+    }
+    coordinator.await_keys(region, KeySet::all).await;
+}
+
+fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
+    let group = (region.db, view.group(region.partition));
+    if !coordinator.may_give_dots()
+        || coordinator.given_leases.may_have_forgotten()
+        || !coordinator.steps.fences.under_way.lock().insert(group)
+    {
+        return;
+    }
+    let coordinator = coordinator.clone();
+    coordinator.env.clone().spawn(Box::pin(async move {
+        let fences = &coordinator.steps.fences;
+        if take_over(&coordinator, region).await.is_none() {
+            // A rival's takeover gets time to end.
+            fences.ended.notify_waiters();
+            coordinator.terms.step_back(4).await;
+        }
+        fences.under_way.lock().remove(&group);
+        fences.ended.notify_waiters();
+    }));
+}
+
+/// Takes over `wanted` and the rest of its group.
+async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()> {
+    let (view, actor) = (coordinator.view.load_full(), coordinator.replica.actor());
+    let (fences, log) = (&coordinator.steps.fences, coordinator.replica.intents());
+    let region = |partition| Region {
+        partition,
+        ..wanted
+    };
+    let is_due = |at: &Partition| {
+        (*at == wanted.partition
+            || view.coordinator(*at) == Some(view.me)
+                && view.group(*at) == view.group(wanted.partition))
+            && fences.term(region(*at)).is_none()
+            && coordinator.scripts.running.holding(region(*at)).is_none()
+    };
+    // A term serves for one fence only, since a second one could decide otherwise.
+    let spent = |at| {
+        (
+            at,
+            log.fence(region(at)).map_or(Term::NONE, |fence| fence.term),
+        )
+    };
+    let spent: Vec<_> = view
+        .ring
+        .partitions()
+        .iter()
+        .filter(is_due)
+        .map(spent)
+        .collect();
+    let claims = coordinator.terms.claim_after(&spent).await;
+    claims.first()?;
+    metrics::TAKEOVERS.increment();
+    let terms = gather_from_majority(coordinator, &view, wanted, claims).await;
+    let (decided, intents) = decide(coordinator, terms).await;
+    decided.first()?;
+    store_on_majority(coordinator, &view, wanted, &decided, &intents).await?;
+    for intent in &intents {
+        lock_keys_of(coordinator, intent).await;
+    }
+    let is_same = coordinator.replica.actor() == actor
+        && is_possible(coordinator, &coordinator.view.load(), wanted);
+    for (region, fence) in decided.iter().filter(|_| is_same) {
+        fences
+            .place(*region)?
+            .store(fence.term.number, Ordering::SeqCst);
+    }
+    if !intents.is_empty() {
+        fences.found_intents.notify_one();
+    }
+    fences.term(wanted).map(drop)
+}
+
+/// Returns the regions of which this node now has all that a majority has, with their terms.
+async fn gather_from_majority(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    wanted: Region,
+    claims: Vec<(Partition, Term)>,
+) -> BTreeMap<Region, Term> {
+    let claims = &claims;
+    let pull = |peer| async move {
+        let gathered = gather(coordinator, peer, Some(wanted.db), claims.clone())
+            .await
+            .filter(|it| it.votes)?;
+        let pulls = gathered
+            .digests
+            .into_iter()
+            .map(|(region, digest)| async move {
+                await_region(coordinator, region).await;
+                let has_all = coordinator.replica.digest(region) == digest
+                    || coordinator
+                        .syncs
+                        .sync_region(peer, region, Work::CatchUp)
+                        .await
+                        .is_ok();
+                (!has_all).then_some(region)
+            });
+        let missed: Vec<_> = stream::iter(pulls.collect::<Vec<_>>())
+            .buffer_unordered(SIDE_BY_SIDE)
+            .collect()
+            .await;
+        Some((
+            peer,
+            missed.into_iter().flatten().collect::<BTreeSet<Region>>(),
+        ))
+    };
+    let mut pulls: FuturesUnordered<_> = view.live_holders(wanted).into_iter().map(pull).collect();
+    let mut heard = BTreeMap::from([(view.me, BTreeSet::new())]);
+    loop {
+        let terms = claims.iter().map(|&(partition, term)| {
+            (
+                Region {
+                    partition,
+                    ..wanted
+                },
+                term,
+            )
+        });
+        let is_whole = |(region, _): &(Region, Term)| {
+            view.is_majority(*region, |node| {
+                heard
+                    .get(&node)
+                    .is_some_and(|missed| !missed.contains(region))
+            })
+        };
+        let whole: BTreeMap<Region, Term> = terms.filter(is_whole).collect();
+        if whole.len() == claims.len() {
+            return whole;
+        }
+        match pulls.next().await {
+            Some(pulled) => heard.extend(pulled),
+            None => return whole,
+        }
+    }
+}
+
+/// Has a peer grant `claims`, and merges its fences and intents into this node's.
+async fn gather(
+    coordinator: &Arc<Coordinator>,
+    peer: NodeId,
+    db: Option<Db>,
+    claims: Vec<(Partition, Term)>,
+) -> Option<Gathered> {
+    let replica = &coordinator.replica;
+    let response = ask(
+        coordinator,
+        peer,
+        StepRequest::Gather { db, claims },
+        Instant::now() + coordinator.timeout,
+    )
+    .await;
+    calls::is_deposed(coordinator, &response);
+    let StepResponse::Gathered { mut gathered } = response else {
+        return None;
+    };
+    let is_valid = gathered
+        .intents
+        .iter()
+        .all(|intent| acceptor::is_valid(coordinator, intent))
+        && gathered
+            .digests
+            .iter()
+            .all(|(region, _)| replica.knows(*region));
+    if !is_valid || !calls::fetch(coordinator, peer, &mut gathered.intents).await {
+        return None;
+    }
+    let (fences, intents) = (
+        std::mem::take(&mut gathered.fences),
+        std::mem::take(&mut gathered.intents),
+    );
+    // Puts this node's actor in doubt if its disk has forgotten one of these dots. See rule 6 (amnesia).
+    intents
+        .iter()
+        .flat_map(Intent::parts)
+        .for_each(|part| _ = replica.has(part.region, part.dot));
+    replica
+        .intents()
+        .merge(fences, intents)
+        .ok()
+        .map(|_| gathered)
+}
+
+/// The new fences of these regions, and the intents that they keep.
+async fn decide(
+    coordinator: &Coordinator,
+    mut terms: BTreeMap<Region, Term>,
+) -> (Vec<(Region, Fence)>, Vec<Intent>) {
+    // Intents before clocks: one that is removed in between has been applied.
+    let (former, mut intents) = coordinator
+        .replica
+        .intents()
+        .of(|region| terms.contains_key(&region));
+    let former = BTreeMap::from_iter(former);
+    terms.retain(|region, term| former.get(region).is_none_or(|fence| fence.term < *term));
+    let mut fences = BTreeMap::new();
+    for (region, term) in terms {
+        await_region(coordinator, region).await;
+        let mut kept = coordinator.replica.clock(region);
+        former.get(&region).inspect(|fence| kept.join(&fence.kept));
+        fences.insert(region, Fence { term, kept });
+    }
+    intents.retain(|intent| {
+        let mut is_kept = false;
+        for part in intent
+            .parts()
+            .filter(|part| !former.get(&part.region).is_some_and(|it| it.rejects(part)))
+        {
+            if let Some(fence) = fences.get_mut(&part.region) {
+                fence.kept.add(part.dot);
+                is_kept = true;
+            }
+        }
+        is_kept
+    });
+    (fences.into_iter().collect(), intents)
+}
+
+async fn store_on_majority(
+    coordinator: &Arc<Coordinator>,
+    view: &ClusterView,
+    wanted: Region,
+    fences: &[(Region, Fence)],
+    intents: &[Intent],
+) -> Option<()> {
+    let store = |node| async move {
+        let request = StepRequest::Fence {
+            fences: fences.to_vec(),
+            intents: intents.to_vec(),
+        };
+        let response = ask(
+            coordinator,
+            node,
+            request,
+            Instant::now() + coordinator.timeout,
+        )
+        .await;
+        calls::is_deposed(coordinator, &response);
+        matches!(response, StepResponse::Done).then_some(node)
+    };
+    // This node first, so that it never forgets having spent the terms.
+    let mut stored = Nodes::from_slice(&[store(view.me).await?]);
+    let mut others: FuturesUnordered<_> =
+        view.live_holders(wanted).into_iter().map(store).collect();
+    while !view.is_majority(wanted, |node| stored.contains(&node)) {
+        stored.extend(others.next().await?);
+    }
+    Some(())
+}
+
+/// Keeps steps from the keys of an intent until it is removed; from its whole regions if it cannot be read.
+async fn lock_keys_of(coordinator: &Coordinator, intent: &Intent) {
+    let (locks, deltas) = (
+        &coordinator.steps.locks,
+        calls::deltas_of(coordinator, intent)
+            .await
+            .unwrap_or_default(),
+    );
+    for (at, part) in intent.parts().enumerate() {
+        locks.begin_doubt(
+            intent.id,
+            part.region,
+            deltas.get(at).map_or_else(KeySet::all, |it| it.keys()),
+        );
+    }
+    if coordinator.replica.intents().get(&intent.id).is_none() {
+        locks.end_doubt(&intent.id);
+    }
+}

@@ -1,0 +1,126 @@
+//! The outcome of a step, which any node can find: it asks the present coordinator of each part whether that is chosen.
+//!
+//! No record of the decision is kept. A coordinator knows the parts of its own term from its ballots and its clock, and those
+//! of earlier terms from its fence. See rule 17 (intents).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, sleep};
+
+use super::calls::ask;
+use super::{PAUSE, is_overdue, takeover};
+use crate::base::id::NodeId;
+use crate::model::intent::Part;
+use crate::peer::{PartState, StepRequest, StepResponse};
+use crate::replication::Coordinator;
+
+/// Whether the step of these parts has committed; `None` while that cannot be said.
+pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<bool> {
+    if parts.iter().any(|part| is_applied(coordinator, part)) {
+        return Some(true);
+    }
+    let mut by_judge = BTreeMap::<Option<NodeId>, Vec<Part>>::new();
+    for part in parts {
+        by_judge
+            .entry(coordinator.view.load().coordinator(part.region.partition))
+            .or_default()
+            .push(*part);
+    }
+    let deadline = Instant::now() + coordinator.timeout;
+    let asking = |(judge, parts): (Option<NodeId>, _)| async move {
+        Some(ask(coordinator, judge?, StepRequest::Judge { parts }, deadline).await)
+    };
+    let (mut answers, mut all_chosen) = (
+        by_judge
+            .into_iter()
+            .map(asking)
+            .collect::<FuturesUnordered<_>>(),
+        true,
+    );
+    while let Some(answer) = answers.next().await {
+        match answer {
+            Some(StepResponse::Judged {
+                verdict: PartState::Committed,
+            }) => return Some(true),
+            Some(StepResponse::Judged {
+                verdict: PartState::Rejected,
+            }) => return Some(false),
+            Some(StepResponse::Judged {
+                verdict: PartState::Chosen,
+            }) => {}
+            _ => all_chosen = false,
+        }
+    }
+    all_chosen.then_some(true)
+}
+
+/// Asks for the [`outcome`] until `deadline`, or until a region has no majority.
+pub(super) async fn await_outcome(
+    coordinator: &Arc<Coordinator>,
+    parts: &[Part],
+    deadline: Instant,
+) -> Option<bool> {
+    loop {
+        if let Some(committed) = outcome(coordinator, parts).await {
+            return Some(committed);
+        }
+        let is_cut_off = parts
+            .iter()
+            .any(|part| !coordinator.view.load().reaches_majority(part.region));
+        if is_cut_off && !coordinator.is_view_fresh() || is_overdue(coordinator, deadline) {
+            return None;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// This node's verdict on parts, as their coordinator.
+pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> PartState {
+    let (deadline, mut verdict) = (Instant::now() + coordinator.timeout / 2, PartState::Chosen);
+    parts
+        .iter()
+        .for_each(|part| coordinator.terms.adopt(part.region.partition, part.term));
+    for part in parts {
+        if is_applied(coordinator, part) {
+            return PartState::Committed;
+        }
+        let _ = takeover::await_own_fence(coordinator, part.region, deadline).await;
+        verdict = verdict.max(judge_one(coordinator, part).unwrap_or(PartState::Open));
+    }
+    verdict
+}
+
+fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
+    // A ballot ends after its deltas are applied, or after its fence is given up. So it is read before those.
+    let is_chosen = coordinator.steps.ballots.is_chosen(part);
+    if coordinator.scripts.running.holding(part.region).is_some() {
+        return None;
+    }
+    if coordinator.replica.has(part.region, part.dot) {
+        return Some(PartState::Committed);
+    }
+    let term = coordinator
+        .steps
+        .fences
+        .term(part.region)
+        .filter(|term| *term >= part.term)?;
+    let fence = coordinator
+        .replica
+        .intents()
+        .fence(part.region)
+        .filter(|it| it.term == term)?;
+    Some(match is_chosen {
+        _ if fence.rejects(part) => PartState::Rejected,
+        _ if term > part.term => PartState::Chosen,
+        Some(true) => PartState::Chosen,
+        Some(false) => PartState::Open,
+        None => PartState::Rejected,
+    })
+}
+
+fn is_applied(coordinator: &Coordinator, part: &Part) -> bool {
+    coordinator.scripts.running.holding(part.region).is_none()
+        && coordinator.replica.has(part.region, part.dot)
+}
