@@ -38,7 +38,7 @@ impl Told {
     }
 
     /// What an error says of what was done; none of one that does not say.
-    fn of_error(text: String) -> Option<Told> {
+    pub fn of_error(text: String) -> Option<Told> {
         let word = text.split(' ').next().unwrap_or_default();
         match word {
             _ if text.contains(" not done: ") => Some(Told::NotDone(text)),

@@ -37,8 +37,11 @@ mod old;
 mod planted;
 mod probes;
 mod queue;
+mod serializable;
 mod users;
 
+#[path = "../common/list_append/mod.rs"]
+mod list_append;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/place.rs"]
 mod place;

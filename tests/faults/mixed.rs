@@ -45,7 +45,7 @@ const MANY: u64 = 10_000;
 /// What a run without any wish takes.
 const ORDINARY: Duration = Duration::from_secs(60);
 
-const MENU: &[Fault] = &[
+pub const MENU: &[Fault] = &[
     Fault::Partition,
     Fault::Partition,
     Fault::Partition,
@@ -101,7 +101,7 @@ fn every_fault_leaves_what_was_acknowledged_and_brings_nothing_back() {
     );
 }
 
-fn clock() -> u64 {
+pub fn clock() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap()

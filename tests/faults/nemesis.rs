@@ -192,7 +192,14 @@ impl Nemesis {
         self.book.line(format_args!("HEALED"));
         let began = Instant::now();
         self.let_layouts_rest(cluster)?;
-        let healed = cluster.scrub().and_then(|()| cluster.wait_until_whole());
+        // Only damage needs a scrub, which nodes of 0.2.0 do not know.
+        let damages = |fault: &Fault| matches!(fault, Fault::FlippedBit(_));
+        let scrubbed = if self.menu.iter().any(damages) {
+            cluster.scrub()
+        } else {
+            Ok(())
+        };
+        let healed = scrubbed.and_then(|()| cluster.wait_until_whole());
         self.look_for_ends(cluster);
         healed.map(|_| began.elapsed())
     }

@@ -18,6 +18,7 @@
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 mod addresses;
+mod anomalies;
 mod assertions;
 mod campaign;
 mod catch_up;
@@ -29,6 +30,7 @@ mod families;
 mod handoff;
 mod handover;
 mod idempotency;
+mod intents;
 mod large;
 mod layouts;
 mod leases;
@@ -41,6 +43,7 @@ mod reads;
 mod removals;
 mod returning;
 mod scenarios;
+mod serializable;
 mod shortage;
 mod slow;
 mod streams;
@@ -52,6 +55,12 @@ mod transactions;
 mod wait;
 mod waiting;
 mod zones;
+
+#[path = "../common/list_append/mod.rs"]
+mod list_append;
+#[allow(dead_code, reason = "shared with other tests")]
+#[path = "../common/wire.rs"]
+mod wire;
 
 use std::future::Future;
 
@@ -115,7 +124,7 @@ fn wants_collections() -> bool {
     number("REDYNAMO_COLLECTIONS").is_some()
 }
 
-fn replay(seed: u64) {
+fn log_if_asked() {
     if number("REDYNAMO_LOG").is_some() {
         let log = tracing_subscriber::fmt()
             .with_max_level(tracing::Level::TRACE)
@@ -123,6 +132,10 @@ fn replay(seed: u64) {
             .with_ansi(false);
         log.with_writer(std::io::stderr).init();
     }
+}
+
+fn replay(seed: u64) {
+    log_if_asked();
     let bug = std::env::var("REDYNAMO_BUG").ok();
     let plant = Plant::ALL.iter().copied().find(|plant| {
         bug.as_ref()

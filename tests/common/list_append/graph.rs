@@ -1,0 +1,113 @@
+//! Which step must come before which, and a short cycle among these dependencies.
+
+use std::collections::VecDeque;
+
+use super::history::{Key, Outcome, Step};
+
+/// From how many steps of a cycle a shorter one is looked for. Each search is linear.
+const SEARCHES: usize = 32;
+
+/// Why one step comes before another.
+#[derive(Debug, Clone, Copy)]
+pub enum Dependency {
+    WriteWrite(Key),
+    WriteRead(Key),
+    ReadWrite(Key),
+    RealTime,
+}
+
+/// Its first vertices are the steps. The others are the moments at which steps were acknowledged: a chain of them gives
+/// real time with a linear number of edges.
+pub struct Graph {
+    steps: usize,
+    edges: Vec<Vec<(usize, Dependency)>>,
+}
+
+impl Graph {
+    /// The graph of real time alone. A step that was not acknowledged comes before no other.
+    pub fn new(steps: &[Step]) -> Graph {
+        let mut done: Vec<usize> = (0..steps.len()).collect();
+        done.retain(|at| steps[*at].outcome == Outcome::Done);
+        done.sort_by_key(|at| steps[*at].ended);
+        let mut graph = Graph {
+            steps: steps.len(),
+            edges: vec![Vec::new(); steps.len() + done.len()],
+        };
+        for (moment, at) in (steps.len()..).zip(&done) {
+            graph.add(*at, moment, Dependency::RealTime);
+            if moment > steps.len() {
+                graph.add(moment - 1, moment, Dependency::RealTime);
+            }
+        }
+        for (at, step) in steps.iter().enumerate() {
+            let earlier = done.partition_point(|other| steps[*other].ended < step.began);
+            if earlier > 0 {
+                graph.add(steps.len() + earlier - 1, at, Dependency::RealTime);
+            }
+        }
+        graph
+    }
+
+    pub fn add(&mut self, from: usize, to: usize, why: Dependency) {
+        if from != to {
+            self.edges[from].push((to, why));
+        }
+    }
+
+    /// The steps of a cycle, each with the reason why it comes before the next.
+    pub fn short_cycle(&self) -> Option<Vec<(usize, Dependency)>> {
+        let steps = self.any_cycle()?.into_iter().filter(|at| *at < self.steps);
+        let cycles = steps
+            .rev()
+            .take(SEARCHES)
+            .filter_map(|at| self.shortest_through(at));
+        cycles.min_by_key(Vec::len)
+    }
+
+    /// Depth first, without recursion: a path may be as long as the history.
+    fn any_cycle(&self) -> Option<Vec<usize>> {
+        let mut untried: Vec<_> = self.edges.iter().map(|edges| edges.iter()).collect();
+        let mut depth = vec![None; self.edges.len()];
+        for root in 0..self.steps {
+            let mut path = vec![root];
+            depth[root] = Some(0);
+            while let Some(&at) = path.last() {
+                if let Some(&(next, _)) = untried[at].next() {
+                    if let Some(begin) = depth[next].replace(path.len()) {
+                        return Some(path.split_off(begin));
+                    }
+                    path.push(next);
+                } else {
+                    depth[at] = None;
+                    path.pop();
+                }
+            }
+        }
+        None
+    }
+
+    /// Breadth first. Moments add nothing to the length, and so go to the front.
+    fn shortest_through(&self, start: usize) -> Option<Vec<(usize, Dependency)>> {
+        let mut came_from = vec![None; self.edges.len()];
+        let mut queue = VecDeque::from([start]);
+        while came_from[start].is_none() {
+            let at = queue.pop_front()?;
+            for &(next, why) in &self.edges[at] {
+                if came_from[next].is_none() {
+                    came_from[next] = Some((at, why));
+                    if next < self.steps {
+                        queue.push_back(next);
+                    } else {
+                        queue.push_front(next);
+                    }
+                }
+            }
+        }
+        let back = std::iter::successors(came_from[start], |(at, _)| {
+            came_from[*at].filter(|_| *at != start)
+        });
+        let mut cycle: Vec<_> = back.filter(|(at, _)| *at < self.steps).collect();
+        cycle.reverse();
+        Some(cycle)
+    }
+}

@@ -1,0 +1,357 @@
+//! Clients that contend for a few lists, strings and accounts, and write down their steps.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use redynamo::base::rng::Rng;
+
+use super::check::check;
+use super::history::{ACCOUNTS, Account, Element, Key, Kind, Op, Outcome, Step};
+use super::requests::{Command, Connection, Keyspace, Request, answered};
+use crate::wire::Value;
+
+/// What clients draw from.
+pub const KINDS: [Kind; 9] = [
+    Kind::Append,
+    Kind::Read,
+    Kind::Mget,
+    Kind::Transaction,
+    Kind::Watched,
+    Kind::Script,
+    Kind::Transfer,
+    Kind::WatchedTransfer,
+    Kind::Audit,
+];
+
+/// The keys in use at a time: their database, and whether they are strings.
+const SHAPES: [(u8, bool); 6] = [
+    (0, true),
+    (0, true),
+    (0, false),
+    (0, false),
+    (1, true),
+    (1, false),
+];
+/// After so many steps have appended to it a key is retired, since each read returns all of it.
+const APPENDS: usize = 24;
+/// The bytes of each element of a small string.
+const NARROW: usize = 8;
+/// A long list gets so many elements at once, half way through its use.
+const MANY: Element = 310;
+const BANKS: u8 = 2;
+
+/// How many steps of each kind were done, and of how many.
+pub type Tally = BTreeMap<Kind, (usize, usize)>;
+
+/// What all clients of a run share.
+pub struct Workload {
+    keyspace: Keyspace,
+    moments: AtomicU64,
+    plan: Mutex<Plan>,
+    steps: Mutex<Vec<Step>>,
+    log: Box<dyn Fn(&Step) + Send + Sync>,
+}
+
+/// Draws the parts of steps.
+struct Plan {
+    rng: Rng,
+    wide: usize,
+    /// The keys in use, each with the number of steps that may have appended to it.
+    active: Vec<(Key, usize)>,
+    all: Vec<Key>,
+    next: Element,
+}
+
+impl Plan {
+    fn new_key(&mut self, db: u8, is_string: bool) -> Key {
+        let width = if self.rng.chance(0.4) {
+            self.wide
+        } else {
+            NARROW
+        };
+        let key = Key {
+            number: self.all.len() as u32,
+            db,
+            width: is_string.then_some(width),
+        };
+        self.all.push(key);
+        key
+    }
+
+    fn append(&mut self) -> Op {
+        let at = self.rng.below(self.active.len() as u64) as usize;
+        let (key, appends) = self.active[at];
+        if appends >= APPENDS {
+            self.active[at] = (self.new_key(key.db, key.width.is_some()), 0);
+        }
+        let first = self.next;
+        self.next += if key.width.is_none() && appends == APPENDS / 2 && self.rng.chance(0.15) {
+            MANY
+        } else {
+            1 + Element::from(self.rng.chance(0.2))
+        };
+        Op::Append(key, (first..self.next).collect(), None)
+    }
+
+    fn read(&mut self) -> Op {
+        Op::Read(self.rng.pick(&self.active).unwrap().0, None)
+    }
+
+    fn append_or_read(&mut self) -> Op {
+        if self.rng.chance(0.55) {
+            self.append()
+        } else {
+            self.read()
+        }
+    }
+
+    /// The reads to be made under `WATCH`, and the parts of the step itself.
+    fn draw(&mut self, kind: Kind) -> (Vec<Op>, Vec<Op>) {
+        let mut accounts = Vec::from_iter(accounts_of(self.rng.below(BANKS.into()) as u8));
+        self.rng.shuffle(&mut accounts);
+        let balances = accounts.iter().map(|it| Op::Balance(*it, None));
+        let watched = match kind {
+            Kind::Watched => (0..=self.rng.below(2)).map(|_| self.read()).collect(),
+            Kind::WatchedTransfer => balances.clone().take(2).collect(),
+            _ => Vec::new(),
+        };
+        let ops = match kind {
+            Kind::Append => vec![self.append()],
+            Kind::Read | Kind::Final => vec![self.read()],
+            Kind::Mget => {
+                let keys = self.active.iter().map(|(key, _)| *key);
+                let strings = keys.filter(|key| key.db == 0 && key.width.is_some());
+                strings.map(|key| Op::Read(key, None)).collect()
+            }
+            Kind::Transaction | Kind::Watched | Kind::Script => (0..2 + self.rng.below(4))
+                .map(|_| self.append_or_read())
+                .collect(),
+            Kind::Transfer | Kind::WatchedTransfer => {
+                let amount = 1 + self.rng.below(1_000) as i64;
+                vec![
+                    Op::Add(accounts[0], -amount),
+                    self.append(),
+                    Op::Add(accounts[1], amount),
+                ]
+            }
+            Kind::Audit => balances.collect(),
+        };
+        (watched, ops)
+    }
+
+    fn request(&mut self, kind: Kind, mut commands: Vec<Command>) -> Request {
+        let are_gets = commands.iter().all(|it| it.words[0] == "GET");
+        let declared = [0, 1, usize::MAX][self.rng.below(3) as usize];
+        match kind {
+            Kind::Append | Kind::Read | Kind::Final => Request::Command(commands.remove(0)),
+            Kind::Mget => Request::mget(&commands),
+            Kind::Audit if are_gets && self.rng.chance(0.5) => Request::mget(&commands),
+            Kind::Script => Request::script(commands, declared),
+            Kind::Transfer | Kind::Audit if self.rng.chance(0.5) => {
+                Request::script(commands, declared)
+            }
+            _ => Request::Transaction(commands),
+        }
+    }
+}
+
+fn accounts_of(bank: u8) -> impl Iterator<Item = Account> {
+    (0..ACCOUNTS).map(move |number| Account { bank, number })
+}
+
+impl Workload {
+    /// `log` gets each step when it ends.
+    pub fn new(
+        keyspace: Keyspace,
+        rng: Rng,
+        log: impl Fn(&Step) + Send + Sync + 'static,
+    ) -> Workload {
+        let mut plan = Plan {
+            rng,
+            wide: keyspace.wide,
+            active: Vec::new(),
+            all: Vec::new(),
+            next: 1,
+        };
+        for (db, is_string) in SHAPES {
+            let key = plan.new_key(db % keyspace.prefixes.len() as u8, is_string);
+            plan.active.push((key, 0));
+        }
+        Workload {
+            keyspace,
+            moments: AtomicU64::new(0),
+            plan: Mutex::new(plan),
+            steps: Mutex::default(),
+            log: Box::new(log),
+        }
+    }
+
+    /// The next moment in the order of all that happens.
+    pub fn moment(&self) -> u64 {
+        self.moments.fetch_add(1, Ordering::SeqCst)
+    }
+
+    /// Takes a step of any kind.
+    pub async fn any_step(&self, connection: &mut impl Connection) {
+        let kind = *self.plan.lock().rng.pick(&KINDS).unwrap();
+        self.step(kind, connection).await;
+    }
+
+    /// Takes a step of this kind, after the reads that it watches.
+    pub async fn step(&self, kind: Kind, connection: &mut impl Connection) {
+        let (watched, ops) = self.plan.lock().draw(kind);
+        let mut known = Vec::new();
+        for read in watched {
+            let Command { db, mut words } = self.keyspace.command(&read);
+            let (began, key) = (self.moment(), words.remove(1));
+            if let Err(outcome) = connection.send(Request::Watch { db, key }).await {
+                return self.note(kind, connection, began, outcome, Vec::new());
+            }
+            let Some(read) = self
+                .send(Kind::Read, Vec::new(), vec![read], connection)
+                .await
+            else {
+                return;
+            };
+            known.extend(read);
+        }
+        self.send(kind, known, ops, connection).await;
+    }
+
+    /// Reads every key that was ever used, and every account, and returns their names. All other steps must have ended.
+    pub async fn read_all(&self, connections: &mut [impl Connection]) -> Vec<String> {
+        let keys = self.plan.lock().all.clone();
+        let reads = keys.into_iter().map(|key| Op::Read(key, None));
+        let balances = (0..BANKS)
+            .flat_map(accounts_of)
+            .map(|it| Op::Balance(it, None));
+        let mut names = Vec::new();
+        for (op, at) in reads.chain(balances).zip((0..connections.len()).cycle()) {
+            names.push(self.keyspace.command(&op).words.remove(1));
+            self.send(Kind::Final, Vec::new(), vec![op], &mut connections[at])
+                .await;
+        }
+        names
+    }
+
+    /// Sends a step and notes it. If it happens, the reads in `watched` still held at that moment, so they count as its own.
+    async fn send(
+        &self,
+        kind: Kind,
+        mut watched: Vec<Op>,
+        ops: Vec<Op>,
+        connection: &mut impl Connection,
+    ) -> Option<Vec<Op>> {
+        let commands = ops.iter().map(|op| self.command(op, &watched)).collect();
+        let request = self.plan.lock().request(kind, commands);
+        let began = self.moment();
+        let answers = connection.send(request).await.and_then(|reply| {
+            let replies = match &reply {
+                _ if ops.len() == 1 => std::slice::from_ref(&reply),
+                Value::Nil if !watched.is_empty() => return Err(Outcome::Aborted),
+                Value::Many(replies) if replies.len() == ops.len() => replies,
+                _ => return Err(malformed(&reply)),
+            };
+            let answer = |(op, reply)| answered(op, reply).ok_or_else(|| malformed(reply));
+            ops.iter()
+                .zip(replies)
+                .map(answer)
+                .collect::<Result<Vec<_>, _>>()
+        });
+        watched.extend_from_slice(answers.as_ref().unwrap_or(&ops));
+        let outcome = answers.as_ref().err().cloned().unwrap_or(Outcome::Done);
+        self.note(kind, connection, began, outcome, watched);
+        answers.ok()
+    }
+
+    /// A watched account is set to what the client has computed, so that only `WATCH` keeps the total.
+    fn command(&self, op: &Op, watched: &[Op]) -> Command {
+        let set = watched.iter().find_map(|read| match (op, read) {
+            (Op::Add(account, amount), Op::Balance(read, Some(balance))) if account == read => {
+                Some(
+                    self.keyspace
+                        .on_account("SET", *account, Some(balance + amount)),
+                )
+            }
+            _ => None,
+        });
+        set.unwrap_or_else(|| self.keyspace.command(op))
+    }
+
+    fn note(
+        &self,
+        kind: Kind,
+        connection: &impl Connection,
+        began: u64,
+        outcome: Outcome,
+        ops: Vec<Op>,
+    ) {
+        let step = Step {
+            kind,
+            node: connection.node(),
+            began,
+            ended: self.moment(),
+            outcome,
+            ops,
+        };
+        (self.log)(&step);
+        // Refusals retire no key: the keys of steps in doubt must still be in use when an outage ends.
+        if !step.is_refused() {
+            for (key, appends) in &mut self.plan.lock().active {
+                *appends += usize::from(step.appended().any(|(it, _)| it == *key));
+            }
+        }
+        self.steps.lock().push(step);
+    }
+
+    /// Adds the steps so far to a tally, from a moment on.
+    pub fn count(&self, since: u64, tally: &mut Tally) {
+        for step in self.steps.lock().iter().filter(|it| it.began >= since) {
+            let (done, all) = tally.entry(step.kind).or_default();
+            *done += usize::from(step.outcome == Outcome::Done);
+            *all += 1;
+        }
+    }
+
+    /// Reports the steps that have failed since a moment, or else the kinds of which none was done.
+    pub fn failures(&self, since: u64, when: &str) -> Option<String> {
+        let steps = self.steps.lock();
+        let steps = steps.iter().filter(|it| it.began >= since);
+        let mut failed = steps
+            .clone()
+            .filter(|it| !matches!(it.outcome, Outcome::Done | Outcome::Aborted));
+        if let Some(first) = failed.next() {
+            let count = 1 + failed.count();
+            return Some(format!("Failures ({count}): {when}\n    {first}"));
+        }
+        let mut missing = KINDS.to_vec();
+        for step in steps.filter(|it| it.outcome == Outcome::Done) {
+            missing.retain(|kind| *kind != step.kind);
+        }
+        (!missing.is_empty()).then(|| format!("no step of {missing:?} was done {when}"))
+    }
+
+    /// An example of each anomaly in the history.
+    pub fn anomalies(&self) -> Vec<String> {
+        let found = check(&self.steps.lock()).into_iter();
+        found
+            .map(|(anomaly, (count, example))| format!("{anomaly:?} ({count}): {example}"))
+            .collect()
+    }
+}
+
+fn malformed(reply: &Value) -> Outcome {
+    let text = match reply {
+        Value::Text(_) | Value::Error(_) => reply.text(),
+        _ => format!("{reply:?}"),
+    };
+    Outcome::Malformed(text.chars().take(200).collect())
+}
+
+/// Reports the kinds of which fewer than `least` steps were done: a store that refuses everything shows no anomaly.
+pub fn too_few(tally: &Tally, least: usize) -> Option<String> {
+    let mut rare = KINDS.to_vec();
+    rare.retain(|kind| tally.get(kind).map_or(0, |(done, _)| *done) < least);
+    (!rare.is_empty()).then(|| format!("fewer than {least} steps were done of {rare:?}"))
+}

@@ -1,0 +1,322 @@
+//! Transactions, scripts and commands of real processes are strictly serializable. See `tests/common/list_append`.
+//!
+//! Three nodes run as they come, five with strict databases. Each round has its own keys and history, and `clients.log` lists
+//! its steps. `REDYNAMO_SEED` draws the same faults again, and `REDYNAMO_SOAK_MINUTES` sets the time of each long test.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use redynamo::base::rng::Rng;
+
+use super::arena::within;
+use super::client::Told;
+use super::cluster::Cluster;
+use super::list_append::history::Outcome;
+use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
+use super::list_append::workload::{KINDS, Tally, Workload, too_few};
+use super::logbook::Logbook;
+use super::mixed::clock;
+use super::nemesis::{Fault, Nemesis};
+use super::net::address;
+use super::number;
+use super::wire::{Value, Wire, request};
+
+/// Spread over all nodes.
+const CLIENTS: usize = 10;
+/// The longest pause between two steps of a client.
+const THINK_MS: u64 = 30;
+/// How long a client waits for an answer.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long clients contend before and after the faults.
+const CALM: Duration = Duration::from_secs(2);
+/// How long after a fault steps may still fail, as in the soak.
+const AFTERMATH: Duration = Duration::from_secs(3);
+/// Steps of each kind that must be done under faults, for each round.
+const LEAST_DONE: usize = 3;
+
+const COMMON_FAULTS: &[Fault] = &[Fault::Kill, Fault::Partition, Fault::Pause];
+const SHORT: Duration = Duration::from_secs(10);
+
+#[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
+fn one_calm_node() {
+    within("serializable::one_calm_node", |dir| {
+        let mut run = Run::begin(dir, 1, &[]);
+        run.round_without_faults();
+        run.conclude();
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
+fn three_nodes_under_common_faults() {
+    within("serializable::three_nodes_under_common_faults", |dir| {
+        Run::begin(dir, 3, COMMON_FAULTS).go_on_for(SHORT, SHORT);
+    });
+}
+
+#[test]
+#[ignore = "needs network namespaces, ip, iptables and libfaketime"]
+fn five_nodes_under_common_faults() {
+    within("serializable::five_nodes_under_common_faults", |dir| {
+        Run::begin(dir, 5, COMMON_FAULTS).go_on_for(SHORT, SHORT);
+    });
+}
+
+mod long {
+    use super::{Duration, Fault, Path, Run, number, within};
+    use crate::mixed::MENU;
+
+    fn soak(dir: &Path, nodes: usize, menu: &[Fault]) {
+        let time = Duration::from_secs(60 * number("REDYNAMO_SOAK_MINUTES").unwrap_or(3));
+        Run::begin(dir, nodes, menu).go_on_for(time, Duration::from_secs(25));
+    }
+
+    #[test]
+    #[ignore = "long: minutes of faults"]
+    fn three_nodes_under_all_faults() {
+        within("serializable::long::three_nodes_under_all_faults", |dir| {
+            let mut menu = MENU.to_vec();
+            // With a smaller N there would be stand-ins, and none of N nodes can leave.
+            menu.retain(|fault| !matches!(fault, Fault::Owners | Fault::Leave));
+            soak(dir, 3, &menu);
+        });
+    }
+
+    #[test]
+    #[ignore = "long: minutes of faults"]
+    fn five_nodes_under_all_faults() {
+        within("serializable::long::five_nodes_under_all_faults", |dir| {
+            soak(dir, 5, MENU);
+        });
+    }
+}
+
+struct Run {
+    cluster: Cluster,
+    book: Arc<Logbook>,
+    nemesis: Nemesis,
+    rng: Rng,
+}
+
+impl Run {
+    fn begin(dir: &Path, nodes: usize, menu: &[Fault]) -> Run {
+        let seed = number("REDYNAMO_SEED").unwrap_or_else(clock);
+        println!("REDYNAMO_SEED={seed}");
+        let words: &[&str] = if nodes > 3 {
+            &["--strict-databases", "all"]
+        } else {
+            &[]
+        };
+        let small_disks = 2 * usize::from(menu.contains(&Fault::FullDisk));
+        let (mut rng, book) = (Rng::new(seed), Arc::new(Logbook::new(dir)));
+        Run {
+            cluster: Cluster::of(nodes, small_disks, dir, words),
+            nemesis: Nemesis::new(rng.fork(), menu, &book),
+            book,
+            rng,
+        }
+    }
+
+    /// A round without faults, then rounds with `rage` of them until the time is over or a promise is broken.
+    fn go_on_for(mut self, time: Duration, rage: Duration) {
+        self.round_without_faults();
+        let end = Instant::now() + time;
+        let mut tally = Tally::new();
+        for round in 1.. {
+            let workload = self.next_workload();
+            let healed = contend(&workload, self.cluster.len(), self.rng.fork(), || {
+                self.nemesis.rage(&mut self.cluster, rage);
+                workload.count(0, &mut tally);
+                self.nemesis.heal(&mut self.cluster)
+            });
+            self.note(healed.err());
+            sleep(AFTERMATH);
+            self.end_round(&workload, "after all was healed");
+            if Instant::now() >= end || !self.book.violations().is_empty() {
+                self.note(too_few(&tally, round * LEAST_DONE));
+                break;
+            }
+        }
+        println!("(done, sent) under {:?}: {tally:?}", self.nemesis.counts);
+        self.conclude();
+    }
+
+    fn round_without_faults(&mut self) {
+        let workload = self.next_workload();
+        self.end_round(&workload, "without any fault");
+        let mut tally = Tally::new();
+        workload.count(0, &mut tally);
+        println!("(done, sent) without faults: {tally:?}");
+    }
+
+    fn next_workload(&mut self) -> Workload {
+        self.book.next_round();
+        let (book, round) = (self.book.clone(), self.book.round());
+        let keyspace = Keyspace {
+            // `Cluster` knows the database of a key by its first letter.
+            prefixes: vec![format!("k{round}:"), format!("d{round}:")],
+            // Such a string is patched after a few elements, and paged half way through its use.
+            wide: 1_100,
+        };
+        Workload::new(keyspace, self.rng.fork(), move |step| {
+            book.line(format_args!("round {round}: {step}"));
+        })
+    }
+
+    /// Takes steps that must all succeed, reads everything, and checks the history.
+    fn end_round(&mut self, workload: &Workload, when: &str) {
+        let (nodes, since) = (self.cluster.len(), workload.moment());
+        contend(workload, nodes, self.rng.fork(), || sleep(CALM));
+        let mut connections: Vec<_> = (0..nodes).map(TcpConnection::to).collect();
+        // Without contention even a watched step must succeed.
+        for (kind, at) in KINDS.into_iter().zip((0..nodes).cycle()) {
+            wait(workload.step(kind, &mut connections[at]));
+        }
+        // Before and after anti-entropy, which must not bring anything back.
+        let keys = wait(workload.read_all(&mut connections));
+        let keys = keys.into_iter().map(Bytes::from).collect();
+        self.note(self.cluster.wait_until_equal(keys).err());
+        self.nemesis.all_is_equal();
+        connections.rotate_left(1);
+        wait(workload.read_all(&mut connections));
+        self.note(workload.anomalies());
+        self.note(workload.failures(since, when));
+        let panicked = self
+            .cluster
+            .nodes
+            .iter()
+            .filter(|it| it.log().contains("panicked"));
+        self.note(panicked.map(|node| format!("{} panicked", node.name)));
+    }
+
+    fn note(&self, violations: impl IntoIterator<Item = String>) {
+        let round = self.book.round();
+        for what in violations {
+            self.book.violation(format!("round {round}: {what}"));
+        }
+    }
+
+    fn conclude(self) {
+        let violations = self.book.violations();
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
+    }
+}
+
+/// Has clients at all nodes take steps while `meanwhile` runs.
+fn contend<T>(workload: &Workload, nodes: usize, mut rng: Rng, meanwhile: impl FnOnce() -> T) -> T {
+    scope(|scope| {
+        // A panic drops it too, and so ends the clients.
+        let running = Arc::new(());
+        for client in 0..CLIENTS {
+            let (running, mut rng) = (Arc::downgrade(&running), rng.fork());
+            scope.spawn(move || {
+                let mut connection = TcpConnection::to(client % nodes);
+                while running.strong_count() > 0 {
+                    // Steps that cannot be sent would only lengthen the history.
+                    if connection.open().is_ok() {
+                        wait(workload.any_step(&mut connection));
+                    }
+                    sleep(Duration::from_millis(rng.below(THINK_MS)));
+                }
+            });
+        }
+        meanwhile()
+    })
+}
+
+/// The workload is asynchronous for the simulator's sake.
+fn wait<T>(work: impl Future<Output = T>) -> T {
+    work.now_or_never().expect("sockets block")
+}
+
+/// A connection that is made anew after each failure, which also ends its watches.
+struct TcpConnection {
+    at: usize,
+    wire: Option<Wire>,
+}
+
+impl TcpConnection {
+    fn to(at: usize) -> TcpConnection {
+        TcpConnection { at, wire: None }
+    }
+
+    fn open(&mut self) -> io::Result<&mut Wire> {
+        let wire = self
+            .wire
+            .take()
+            .map_or_else(|| Wire::dial(address(self.at), TIMEOUT), Ok)?;
+        Ok(self.wire.insert(wire))
+    }
+
+    fn exchange(&mut self, asked: Request) -> Result<Value, Outcome> {
+        let wire = self
+            .open()
+            .map_err(|error| Outcome::NotDone(error.to_string()))?;
+        let (db, commands) = commands_of(asked);
+        // By itself: if a node that is starting refuses it, the rest must not reach another database.
+        match wire.try_call(&["SELECT", &db.to_string()]) {
+            Ok(reply) if !reply.is_error() => {}
+            refused => return Err(Outcome::NotDone(format!("SELECT: {refused:?}"))),
+        }
+        let broken = |error: io::Error| Outcome::Open(error.to_string());
+        wire.send(&commands.concat()).map_err(broken)?;
+        let replies = commands.iter().map(|_| wire.read().map_err(broken));
+        let mut replies = replies.collect::<Result<Vec<_>, _>>()?;
+        // The first error says why an `EXEC` was discarded.
+        let Some(error) = replies.iter().find(|it| it.is_error()) else {
+            let mut reply = replies.pop().unwrap();
+            if let Value::Many(items) = &mut reply {
+                // The workload expects no replies to the `SELECT`s within a transaction.
+                let selects = ["0", "1"].map(|db| request(&["SELECT", db]));
+                let mut queued = commands.iter().skip(1);
+                items.retain(|_| queued.next().is_none_or(|it| !selects.contains(it)));
+            }
+            return Ok(reply);
+        };
+        Err(match Told::of_error(error.text()) {
+            Some(Told::NotDone(text)) => Outcome::NotDone(text),
+            Some(Told::Unknown(text)) => Outcome::Unknown(text),
+            _ => Outcome::Malformed(error.text()),
+        })
+    }
+}
+
+impl Connection for TcpConnection {
+    fn node(&self) -> usize {
+        self.at + 1
+    }
+
+    async fn send(&mut self, asked: Request) -> Result<Value, Outcome> {
+        self.exchange(asked).inspect_err(|_| self.wire = None)
+    }
+}
+
+/// The database in which a request begins, and its commands.
+fn commands_of(asked: Request) -> (u8, Vec<Vec<u8>>) {
+    match asked {
+        Request::Command(Command { db, words }) => (db, vec![request(&words)]),
+        Request::Watch { db, key } => (db, vec![request(&["WATCH", &key])]),
+        Request::Script { db, keys, args } => {
+            let head = vec!["EVAL".into(), SCRIPT.into(), keys.len().to_string()];
+            (db, vec![request(&[head, keys, args].concat())])
+        }
+        Request::Transaction(queued) => {
+            let mut commands = vec![request(&["MULTI"])];
+            let mut selected = queued[0].db;
+            for Command { db, words } in &queued {
+                if std::mem::replace(&mut selected, *db) != *db {
+                    commands.push(request(&["SELECT", &db.to_string()]));
+                }
+                commands.push(request(words));
+            }
+            commands.push(request(&["EXEC"]));
+            (queued[0].db, commands)
+        }
+    }
+}

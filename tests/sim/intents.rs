@@ -1,0 +1,493 @@
+//! Directed histories for rule 17 (intents), rule 18 (fences) and rule 19 (attempts). Each ends well as the nodes are, and
+//! badly with each of the bugs that it names. A bug is planted by changing the messages between nodes.
+
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::{FutureExt, join};
+use parking_lot::Mutex;
+use redynamo::base::id::NodeId;
+use redynamo::causality::Clock;
+use redynamo::env::CallError;
+use redynamo::peer::{Action, PartState, Request, Response, StepRequest, StepResponse};
+use redynamo::resp::Reply;
+use redynamo::sim::net::PendingCall;
+use redynamo::sim::world::Crash;
+use redynamo::sim::{SimConfig, World};
+use tokio::time::{sleep, timeout};
+
+use super::scenarios::{config, coordinated_by, send, started};
+use super::simulate;
+
+const MOMENT: Duration = Duration::from_millis(100);
+const LONG: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    IntentNotStored,
+    IntentNamesNoOtherParts,
+    DeposalIgnored,
+    TermNotConfirmed,
+    GatherOmitsIntents,
+    GatherOmitsFences,
+    GatherOmitsRows,
+    FenceNotStored,
+    FenceOmitsIntents,
+    FenceKeepsNothing,
+    RejectedIsChosen,
+    SilentRunnerMeansAbort,
+    AbortIsApplied,
+    WritersShareLocks,
+    RepliesForgotten,
+    AttemptNotSuperseded,
+    AttemptUnderAnyTerm,
+}
+
+/// What the network does with a request.
+#[derive(Clone, Copy)]
+enum Transit {
+    Delivered,
+    /// It is lost, and its sender waits.
+    Swallowed,
+    /// It is lost, and its sender is told that the link broke.
+    Failed,
+    /// It is delivered, and the link breaks before the answer.
+    Unanswered,
+}
+
+/// A cluster whose network a history controls.
+struct Rig {
+    world: Arc<World>,
+    bug: Option<Bug>,
+}
+
+impl Bug {
+    /// Changes a request, or answers it without sending it.
+    fn on_request(self, request: &mut Request) -> Option<Response> {
+        match (self, request) {
+            (Bug::TermNotConfirmed, Request::Claim(terms)) => {
+                return Some(Response::Terms(terms.clone()));
+            }
+            (Bug::AttemptUnderAnyTerm, Request::Execute { step, .. }) => step.attempt = None,
+            (_, Request::Step(step)) => match (self, &mut **step) {
+                (Bug::IntentNotStored, StepRequest::Accept { .. })
+                | (Bug::FenceNotStored, StepRequest::Fence { .. })
+                | (Bug::AttemptNotSuperseded, StepRequest::Supersede { .. }) => {
+                    return Some(Response::Step(Box::new(StepResponse::Done)));
+                }
+                (Bug::IntentNamesNoOtherParts, StepRequest::Accept { intent }) => {
+                    intent.elsewhere.clear()
+                }
+                (Bug::FenceOmitsIntents, StepRequest::Fence { intents, .. }) => intents.clear(),
+                (Bug::FenceKeepsNothing, StepRequest::Fence { fences, .. }) => {
+                    fences
+                        .iter_mut()
+                        .for_each(|(_, fence)| fence.kept = Clock::new());
+                }
+                (Bug::AbortIsApplied, StepRequest::Conclude { committed, .. }) => *committed = true,
+                (
+                    Bug::WritersShareLocks,
+                    StepRequest::Participate {
+                        action: Action::Lock { shared, .. },
+                        ..
+                    },
+                ) => *shared = true,
+                _ => {}
+            },
+            _ => {}
+        }
+        None
+    }
+
+    fn on_response(self, response: &mut StepResponse) {
+        match (self, response) {
+            (Bug::DeposalIgnored, deposed @ StepResponse::Deposed { .. }) => {
+                *deposed = StepResponse::Done
+            }
+            (Bug::GatherOmitsIntents, StepResponse::Gathered { gathered }) => {
+                gathered.intents.clear()
+            }
+            (Bug::GatherOmitsFences, StepResponse::Gathered { gathered }) => {
+                gathered.fences.clear()
+            }
+            (Bug::GatherOmitsRows, StepResponse::Gathered { gathered }) => gathered.digests.clear(),
+            (
+                Bug::RejectedIsChosen,
+                StepResponse::Judged {
+                    verdict: verdict @ PartState::Rejected,
+                },
+            ) => *verdict = PartState::Chosen,
+            (Bug::SilentRunnerMeansAbort, StepResponse::Judged { verdict }) => {
+                *verdict = PartState::Rejected
+            }
+            (Bug::RepliesForgotten, StepResponse::Recalled { committed, .. }) => *committed = None,
+            _ => {}
+        }
+    }
+}
+
+impl Rig {
+    /// From now on `transit` decides on each request, given the number of its receiver.
+    fn network(&self, transit: impl Fn(usize, &Request) -> Transit + Send + Sync + 'static) {
+        let (bug, ids): (_, Vec<NodeId>) = (
+            self.bug,
+            (0..self.world.len()).map(|at| self.world.id(at)).collect(),
+        );
+        let intercept = move |(_, to),
+                              mut request: Request,
+                              send: &dyn Fn(&Request) -> PendingCall| {
+            let faked = bug.and_then(|bug| bug.on_request(&mut request));
+            match (
+                transit(ids.iter().position(|id| *id == to).unwrap(), &request),
+                faked,
+            ) {
+                (Transit::Swallowed, _) => pending().boxed(),
+                (Transit::Failed, _) => ready(Err(CallError::NoAnswer)).boxed(),
+                (Transit::Unanswered, _) => {
+                    send(&request).map(|_| Err(CallError::NoAnswer)).boxed()
+                }
+                (Transit::Delivered, Some(faked)) => ready(Ok(faked)).boxed(),
+                (Transit::Delivered, None) => Box::pin(send(&request).map(move |mut answer| {
+                    if let (Some(bug), Ok(Response::Step(response))) = (bug, &mut answer) {
+                        bug.on_response(response);
+                    }
+                    answer
+                })),
+            }
+        };
+        *self.world.net.interceptor.lock() = Some(Arc::new(intercept));
+    }
+
+    /// Gives the requests of steps that `is_meant` this transit. Syncs fail, so that only a takeover brings rows.
+    fn disturb(
+        &self,
+        transit: Transit,
+        is_meant: impl Fn(usize, &StepRequest) -> bool + Send + Sync + 'static,
+    ) {
+        self.network(move |to, request| match request {
+            Request::Step(step) if is_meant(to, step) => transit,
+            Request::Roots(_) => Transit::Swallowed,
+            _ => Transit::Delivered,
+        });
+    }
+
+    /// Lets all nodes settle their intents and compare their rows.
+    async fn heal(&self) {
+        self.network(|_, _| Transit::Delivered);
+        sleep(LONG).await;
+    }
+
+    async fn say(&self, at: usize, words: &str) -> Reply {
+        send(&self.world, at, words).await
+    }
+
+    /// Sends node 0 a command that hangs, and kills that node.
+    async fn kill_during(&self, words: &str) {
+        assert!(timeout(MOMENT, self.say(0, words)).await.is_err());
+        self.world.crash(0, Crash::Kill);
+    }
+
+    async fn both_are(&self, at: usize, (a, b): (&str, &str), value: &'static str) -> bool {
+        let reply = self.say(at, &format!("MGET {a} {b}")).await;
+        assert!(!reply.is_error(), "{reply:?}");
+        reply == Reply::array([Reply::bulk(value), Reply::bulk(value)])
+    }
+
+    /// Two keys that are `old`. Node 0 coordinates the first, and a node that does not own the first coordinates the second.
+    async fn keys_apart(&self) -> (String, String) {
+        let a = coordinated_by(&self.world, 0).next().unwrap();
+        let owners = self
+            .world
+            .owners(self.world.config.partitions.of_key(a.as_bytes()));
+        let other = (0..5).find(|at| !owners.contains(at)).unwrap();
+        let b = coordinated_by(&self.world, other).next().unwrap();
+        assert_eq!(
+            self.say(0, &format!("MSET {a} old {b} old")).await,
+            Reply::ok()
+        );
+        sleep(MOMENT).await;
+        (a, b)
+    }
+}
+
+/// Runs a history, which returns whether it has ended well, on nodes whose keys `a` and `b` are `old`.
+fn check(nodes: usize, bugs: &[Bug], history: impl AsyncFn(&Rig) -> bool) {
+    for bug in [None].into_iter().chain(bugs.iter().copied().map(Some)) {
+        let ended_well = simulate(async {
+            let rig = Rig {
+                world: started(
+                    SimConfig {
+                        spread: false,
+                        ..config(nodes, 3, 32)
+                    },
+                    1,
+                )
+                .await,
+                bug,
+            };
+            assert_eq!(rig.say(0, "MSET a old b old").await, Reply::ok());
+            sleep(MOMENT).await;
+            let ended_well = history(&rig).await;
+            rig.world.end();
+            ended_well
+        });
+        assert_eq!(ended_well, bug.is_none(), "with {bug:?}");
+    }
+}
+
+fn is_accept(request: &StepRequest) -> bool {
+    matches!(request, StepRequest::Accept { .. })
+}
+
+fn is_conclude(request: &StepRequest) -> bool {
+    matches!(request, StepRequest::Conclude { .. })
+}
+
+fn is_prepare(_: usize, request: &StepRequest) -> bool {
+    matches!(
+        request,
+        StepRequest::Participate {
+            action: Action::Prepare { .. },
+            ..
+        }
+    )
+}
+
+async fn survives_its_coordinator(rig: &Rig) -> bool {
+    assert_eq!(rig.say(0, "MSET a new b new").await, Reply::ok());
+    sleep(MOMENT).await;
+    rig.world.crash(0, Crash::Kill);
+    rig.both_are(1, ("a", "b"), "new").await
+}
+
+#[test]
+fn an_acknowledged_step_survives_as_an_intent_on_the_third_node() {
+    check(
+        3,
+        &[Bug::IntentNotStored, Bug::GatherOmitsIntents],
+        async |rig| {
+            rig.disturb(Transit::Swallowed, |to, it| {
+                to == 1 && is_accept(it) || is_conclude(it)
+            });
+            survives_its_coordinator(rig).await
+        },
+    );
+}
+
+#[test]
+fn an_acknowledged_step_survives_as_rows_on_the_third_node() {
+    check(3, &[Bug::GatherOmitsRows], async |rig| {
+        rig.disturb(Transit::Swallowed, |to, it| to == 1 && is_accept(it));
+        survives_its_coordinator(rig).await
+    });
+}
+
+#[test]
+fn a_step_that_a_takeover_has_kept_survives_the_next_one() {
+    check(
+        3,
+        &[
+            Bug::FenceNotStored,
+            Bug::FenceOmitsIntents,
+            Bug::FenceKeepsNothing,
+        ],
+        async |rig| {
+            rig.disturb(Transit::Swallowed, |_, it| is_accept(it) || is_conclude(it));
+            survives_its_coordinator(rig).await
+        },
+    );
+}
+
+#[test]
+fn a_step_that_a_reader_has_missed_does_not_return_with_its_coordinator() {
+    check(3, &[Bug::GatherOmitsFences], async |rig| {
+        rig.disturb(Transit::Swallowed, |_, it| is_accept(it));
+        rig.kill_during("MSET a new b new").await;
+        assert!(rig.both_are(1, ("a", "b"), "old").await);
+        // Node 0 returns and takes over, and can learn the outcome only from the fence.
+        rig.network(|_, request| match request {
+            Request::Step(step) => match **step {
+                StepRequest::Judge { .. } => Transit::Swallowed,
+                _ => Transit::Delivered,
+            },
+            _ => Transit::Delivered,
+        });
+        rig.world.start(0);
+        sleep(LONG).await;
+        rig.both_are(0, ("a", "b"), "old").await
+    });
+}
+
+/// Node 0 reaches the others, which do not reach it and replace it.
+async fn depose_unnoticed(rig: &Rig) {
+    rig.network(|to, _| {
+        if to == 0 {
+            Transit::Failed
+        } else {
+            Transit::Delivered
+        }
+    });
+    sleep(LONG).await;
+    assert_eq!(rig.say(1, "MSET a new b new").await, Reply::ok());
+}
+
+#[test]
+fn a_deposed_coordinator_commits_nothing_on_its_old_rows() {
+    check(3, &[Bug::DeposalIgnored], async |rig| {
+        depose_unnoticed(rig).await;
+        rig.say(0, "GETSET a newer").await != Reply::bulk("old")
+    });
+}
+
+#[test]
+fn a_deposed_coordinator_reads_nothing_from_its_old_rows() {
+    check(3, &[Bug::TermNotConfirmed], async |rig| {
+        depose_unnoticed(rig).await;
+        rig.say(0, "GET a").await != Reply::bulk("old")
+    });
+}
+
+#[test]
+fn a_forwarded_write_whose_reply_is_lost_is_done_once_and_answered() {
+    check(5, &[Bug::RepliesForgotten], async |rig| {
+        // An owner would remember the reply itself.
+        let owners = rig.world.owners(rig.world.config.partitions.of_key(b"n"));
+        let sender = (0..5).find(|at| !owners.contains(at)).unwrap();
+        assert_eq!(rig.say(sender, "SET n 0").await, Reply::ok());
+        let is_first = AtomicBool::new(true);
+        rig.network(move |_, request| match request {
+            Request::Execute { .. } if is_first.swap(false, Ordering::SeqCst) => {
+                Transit::Unanswered
+            }
+            _ => Transit::Delivered,
+        });
+        rig.say(sender, "INCR n").await == Reply::Int(1)
+            && rig.say(2, "GET n").await == Reply::bulk("1")
+    });
+}
+
+#[test]
+fn a_forwarded_write_that_arrives_after_its_repetition_is_refused() {
+    check(
+        3,
+        &[Bug::AttemptNotSuperseded, Bug::AttemptUnderAnyTerm],
+        async |rig| {
+            let delayed = Arc::new(Mutex::new(None));
+            let kept = delayed.clone();
+            rig.network(move |_, request| match (request, &mut *kept.lock()) {
+                (Request::Execute { .. }, kept @ None) => {
+                    *kept = Some(request.clone());
+                    Transit::Failed
+                }
+                _ => Transit::Delivered,
+            });
+            assert_eq!(rig.say(1, "INCR n").await, Reply::Int(1));
+            let (request, sender) = (
+                delayed.lock().clone().unwrap(),
+                rig.world.node(1).unwrap().0,
+            );
+            sender
+                .coordinator
+                .env
+                .call(rig.world.id(0), &request)
+                .await
+                .unwrap();
+            rig.say(2, "GET n").await == Reply::bulk("1")
+        },
+    );
+}
+
+#[test]
+fn a_step_whose_runner_dies_after_preparing_one_part_leaves_nothing() {
+    check(
+        5,
+        &[Bug::IntentNamesNoOtherParts, Bug::RejectedIsChosen],
+        async |rig| {
+            let (a, b) = rig.keys_apart().await;
+            rig.disturb(Transit::Swallowed, is_prepare);
+            rig.kill_during(&format!("MSET {a} new {b} new")).await;
+            rig.heal().await;
+            rig.both_are(1, (&a, &b), "old").await
+        },
+    );
+}
+
+#[test]
+fn a_step_whose_runner_dies_after_applying_its_own_part_is_finished() {
+    check(5, &[Bug::SilentRunnerMeansAbort], async |rig| {
+        let (a, b) = rig.keys_apart().await;
+        rig.disturb(Transit::Swallowed, |_, it| {
+            matches!(
+                it,
+                StepRequest::Participate {
+                    action: Action::Commit { .. },
+                    ..
+                }
+            )
+        });
+        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        rig.heal().await;
+        rig.both_are(1, (&a, &b), "new").await
+    });
+}
+
+#[test]
+fn a_step_that_one_coordinator_cannot_prepare_is_not_done_anywhere() {
+    check(5, &[Bug::AbortIsApplied], async |rig| {
+        let (a, b) = rig.keys_apart().await;
+        rig.disturb(Transit::Swallowed, is_prepare);
+        let reply = rig.say(0, &format!("MSET {a} new {b} new")).await;
+        assert!(
+            matches!(&reply, Reply::Error(text) if text.starts_with(b"NOREPLICAS")),
+            "{reply:?}"
+        );
+        rig.heal().await;
+        rig.both_are(1, (&a, &b), "old").await
+    });
+}
+
+#[test]
+fn of_two_runners_that_want_a_key_of_a_third_coordinator_one_wins() {
+    check(5, &[Bug::WritersShareLocks], async |rig| {
+        let [a, b, c] = [0, 1, 2].map(|at| coordinated_by(&rig.world, at).next().unwrap());
+        assert_eq!(
+            rig.say(0, &format!("EXISTS {a} {b} {c}")).await,
+            Reply::Int(0)
+        );
+        rig.heal().await;
+        let (one, other) = (format!("MSETNX {a} 1 {c} 1"), format!("MSETNX {b} 2 {c} 2"));
+        let replies = join(rig.say(0, &one), rig.say(1, &other)).await;
+        matches!(
+            replies,
+            (Reply::Int(0), Reply::Int(1)) | (Reply::Int(1), Reply::Int(0))
+        )
+    });
+}
+
+/// The rows of a list are named by dots, so each new reservation makes a step read rows that it has not read before.
+#[test]
+fn a_push_across_coordinators_ends_while_its_region_takes_other_writes() {
+    check(5, &[], async |rig| {
+        let (a, b) = rig.keys_apart().await;
+        let (from, to, busy) = (
+            format!("{{{a}}}list"),
+            format!("{{{b}}}list"),
+            format!("INCR {{{b}}}n"),
+        );
+        rig.say(0, &format!("RPUSH {from} moved")).await;
+        rig.say(0, &format!("RPUSH {to}{}", " x".repeat(100))).await;
+        let writing = async {
+            for _ in 0..500 {
+                rig.say(0, &busy).await;
+            }
+        };
+        let moving = format!("LMOVE {from} {to} LEFT RIGHT");
+        tokio::select! {
+            biased;
+            () = writing => false,
+            moved = rig.say(0, &moving) => moved == Reply::bulk("moved"),
+        }
+    });
+}

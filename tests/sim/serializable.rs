@@ -1,0 +1,481 @@
+//! Where quorums are strict in effect, all steps together are strictly serializable. See `tests/common/list_append`.
+//!
+//! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` runs one, and prints what it drew and each step;
+//! `REDYNAMO_LOG=1` adds all that the nodes did, and `REDYNAMO_SHRINK=1` first leaves out the faults that it does not need to
+//! fail. Every fifth seed has no faults.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use redynamo::base::id::Db;
+use redynamo::base::rng::Rng;
+use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
+use redynamo::commands::core::session::{ClientMode, Quorum};
+use redynamo::commands::resolve;
+use redynamo::commands::transactions::WatchedKey;
+use redynamo::config::StrictDatabases;
+use redynamo::env::Env;
+use redynamo::lua::Program;
+use redynamo::node::{Node, NodeOptions};
+use redynamo::replication::scripts::{script, transaction};
+use redynamo::replication::{Coordinator, Finished, Task};
+use redynamo::resp::{Arguments, Reply};
+use redynamo::ring::Partitions;
+use redynamo::sim::config::Faults;
+use redynamo::sim::env::SimEnv;
+use redynamo::sim::layouts::Operators;
+use redynamo::sim::nemesis::{self, FaultName};
+use redynamo::sim::{SimConfig, World, assertions, check};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::campaign::{cpu_time, watchdog};
+use super::list_append::history::Outcome;
+use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
+use super::list_append::workload::{KINDS, Tally, Workload, too_few};
+use super::wire::Value;
+use super::{log_if_asked, number, simulate};
+
+/// How many seeds of each test a plain `cargo test` runs.
+const SEEDS: u64 = 20;
+/// How long a client waits for an answer.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long nodes may take to heal once everything is calm.
+const HEALING: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    OneNode,
+    /// With sloppy databases, for which there is no stand-in.
+    ThreeNodes,
+    /// Four to seven nodes with strict databases.
+    Strict,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Keys {
+    Anywhere,
+    /// In one database, with one hash tag.
+    OneSlot,
+}
+
+#[test]
+fn any_keys_on_one_node() {
+    run_seeds(Shape::OneNode, Keys::Anywhere);
+}
+
+#[test]
+fn any_keys_on_three_nodes() {
+    run_seeds(Shape::ThreeNodes, Keys::Anywhere);
+}
+
+#[test]
+fn any_keys_in_strict_databases() {
+    run_seeds(Shape::Strict, Keys::Anywhere);
+}
+
+#[test]
+fn one_slot_on_three_nodes() {
+    run_seeds(Shape::ThreeNodes, Keys::OneSlot);
+}
+
+#[test]
+fn one_slot_in_a_strict_database() {
+    run_seeds(Shape::Strict, Keys::OneSlot);
+}
+
+fn is_calm(seed: u64) -> bool {
+    seed.is_multiple_of(5)
+}
+
+fn run_seeds(shape: Shape, keys: Keys) {
+    let case = |seed| Case {
+        shape,
+        keys,
+        seed,
+        left_out: BTreeSet::new(),
+        is_printed: false,
+    };
+    if let Some(seed) = number("REDYNAMO_SEED") {
+        return case(seed).replay();
+    }
+    let first = number("REDYNAMO_FIRST").unwrap_or_default();
+    let seeds = first..first + number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let (left, tally) = (Mutex::new(seeds.clone()), Mutex::default());
+    let (failed, busy) = (Mutex::new(BTreeSet::new()), Mutex::new(Duration::ZERO));
+    let work = || {
+        for seed in std::iter::from_fn(|| left.lock().next()) {
+            let run = AssertUnwindSafe(|| case(seed).run(&tally).0);
+            let violations = catch_unwind(run).unwrap_or_else(|_| vec!["a panic".to_owned()]);
+            if !violations.is_empty() {
+                println!("REDYNAMO_SEED={seed}\n  {}", violations.join("\n  "));
+                failed.lock().insert(seed);
+            }
+        }
+        *busy.lock() += cpu_time();
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+    let (tally, failed, busy) = (tally.into_inner(), failed.into_inner(), busy.into_inner());
+    println!("seeds {seeds:?} in {busy:.1?} of CPU; (done, sent) under faults: {tally:?}");
+    assert!(failed.is_empty(), "seeds {failed:?}");
+    // The faults of a few seeds may leave no quorum for all of their time, so only the sum is judged.
+    let with_faults = seeds.filter(|seed| !is_calm(*seed)).count();
+    assert_eq!(too_few(&tally, 3 * with_faults.saturating_sub(4)), None);
+}
+
+/// All that decides a run.
+struct Case {
+    shape: Shape,
+    keys: Keys,
+    seed: u64,
+    left_out: BTreeSet<FaultName>,
+    is_printed: bool,
+}
+
+impl Case {
+    fn replay(mut self) {
+        if number("REDYNAMO_SHRINK").is_some() {
+            self.shrink();
+        }
+        log_if_asked();
+        self.is_printed = true;
+        let (violations, _) = self.run(&Mutex::default());
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
+    }
+
+    /// Leaves out each fault without which the first violation still occurs.
+    fn shrink(&mut self) {
+        let name = |violation: &String| violation.split(' ').next().map(str::to_owned);
+        let (violations, faults) = self.run(&Mutex::default());
+        let Some(wanted) = violations.first().map(name) else {
+            return;
+        };
+        for fault in faults.into_iter().rev() {
+            self.left_out.insert(fault);
+            let (violations, _) = self.run(&Mutex::default());
+            if violations.iter().all(|it| name(it) != wanted) {
+                self.left_out.remove(&fault);
+            }
+        }
+    }
+
+    /// The settings and faults of the other seeds, on a cluster for which exactness is promised.
+    fn draw(&self, rng: &mut Rng) -> SimConfig {
+        let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
+        let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
+        config.unfenced = false;
+        config.nodes = match self.shape {
+            Shape::OneNode => 1,
+            Shape::ThreeNodes => 3,
+            Shape::Strict => 4 + rng.below(4) as usize,
+        };
+        let (replicas, read, write) = match (config.nodes, rng.below(16)) {
+            (5.., 0..=3) => (5, 3, 3),
+            (5.., 4) => (5, 2, 4),
+            (4.., 5) => (3, 1, 3),
+            (4.., 6) => (3, 3, 2),
+            _ => (3, 2, 2),
+        };
+        config.replicas = replicas;
+        (config.options.read_quorum, config.options.write_quorum) = (read, write);
+        let partitions = match self.keys {
+            Keys::Anywhere => [2, 4, 4, 8][rng.below(4) as usize],
+            // So that every ambush hits the keys.
+            Keys::OneSlot => 1,
+        };
+        config.partitions = Partitions::new(partitions).unwrap();
+        config.clients = config.nodes.max(4);
+        config.think = Duration::from_millis((10 + rng.below(30)) * config.clients as u64);
+        config.chaos = Duration::from_millis(3_000 + rng.below(4_000));
+        config.faults.shortage = 0.0;
+        config.operators = Operators::draw(&config, rng);
+        config.options.strict = StrictDatabases::All;
+        if self.shape != Shape::Strict {
+            config.options.strict = NodeOptions::default().strict;
+            // With more members than N there would be stand-ins.
+            config.operators.spares = 0;
+            config.operators.replicas.clear();
+        }
+        // Up to W - 1 nodes are removed while they run, and R of those may answer stale reads: a documented limit.
+        if read < write || is_calm(self.seed) {
+            config.operators = Operators::default();
+        }
+        if is_calm(self.seed) {
+            (config.faults, config.drift) = (Faults::default(), 0);
+            config.options.peer_timeout = NodeOptions::default().peer_timeout;
+            // Without faults only contention finds anything.
+            (config.think, config.chaos) = (config.think / 8, config.chaos / 8);
+        }
+        config
+    }
+
+    /// Returns the violations and the faults, and adds the steps under faults to `tally`.
+    fn run(&self, tally: &Mutex<Tally>) -> (Vec<String>, Vec<FaultName>) {
+        let _running = watchdog(self.seed);
+        simulate(async {
+            let run = self.begin();
+            let mut violations = Vec::new();
+            let ended = run.go(is_calm(self.seed), tally, &mut violations).await;
+            violations.extend(ended.err());
+            if self.is_printed {
+                let (config, faults) = (&run.world.config, run.world.faults());
+                println!("{config:?}\nleases: {}\nfaults: {faults:?}", run.has_leases);
+            }
+            run.world.end();
+            violations.extend(assertions::take());
+            violations.extend_from_slice(run.world.oracle.lock().violations());
+            (
+                [run.workload.anomalies(), violations].concat(),
+                run.world.happened(),
+            )
+        })
+    }
+
+    fn begin(&self) -> Run {
+        let mut rng = Rng::new(self.seed);
+        let config = self.draw(&mut rng);
+        let keyspace = Keyspace {
+            // Other names give each seed another spread over the partitions.
+            prefixes: match self.keys {
+                Keys::Anywhere => vec![format!("{}:", self.seed); 2],
+                Keys::OneSlot => vec![format!("{{{}}}", self.seed)],
+            },
+            wide: (config.text_sizes.paged / 16).max(30),
+        };
+        let world = World::new(config, rng.fork(), None);
+        world.leave_out(&self.left_out);
+        world.start_all();
+        let (net, is_printed) = (world.net.clone(), self.is_printed);
+        let workload = Workload::new(keyspace, rng.fork(), move |step| {
+            if is_printed {
+                eprintln!("{} ms: {step}", net.now_ms());
+            }
+        });
+        Run {
+            world,
+            workload,
+            keys: self.keys,
+            has_leases: rng.chance(0.6),
+        }
+    }
+}
+
+struct Run {
+    world: Arc<World>,
+    workload: Workload,
+    keys: Keys,
+    has_leases: bool,
+}
+
+impl Run {
+    /// Steps under faults, steps after them, and the final reads.
+    async fn go(
+        &self,
+        is_calm: bool,
+        tally: &Mutex<Tally>,
+        violations: &mut Vec<String>,
+    ) -> Result<(), String> {
+        let Run {
+            world, workload, ..
+        } = self;
+        self.ready().await?;
+        let faults = nemesis::unleash(world);
+        self.contend(world.config.chaos).await;
+        drop(faults);
+        let (since, when) = if is_calm {
+            (0, "without any fault")
+        } else {
+            workload.count(0, &mut tally.lock());
+            world.calm();
+            world.rests(HEALING).await?;
+            self.ready().await?;
+            // As in the other seeds: terms, leases and judgements of clocks outlast the faults for a moment.
+            sleep(Duration::from_secs(2) + 4 * world.config.options.max_skew).await;
+            (workload.moment(), "after all was healed")
+        };
+        self.contend(world.config.think).await;
+        // Without contention even a watched step must succeed.
+        for (kind, at) in KINDS.into_iter().zip(world.members().into_iter().cycle()) {
+            workload.step(kind, &mut self.connect(at)?).await;
+        }
+        let connections = world.members().into_iter().map(|at| self.connect(at));
+        let mut connections = connections.collect::<Result<Vec<_>, _>>()?;
+        // Before and after anti-entropy, which must not bring anything back.
+        workload.read_all(&mut connections).await;
+        violations.extend(self.converge().await.err());
+        connections.rotate_left(1);
+        workload.read_all(&mut connections).await;
+        violations.extend(workload.failures(since, when));
+        Ok(())
+    }
+
+    async fn ready(&self) -> Result<(), String> {
+        if self.world.settled(HEALING).await {
+            Ok(())
+        } else {
+            Err(format!("nodes are not ready:{}", self.world.unready()))
+        }
+    }
+
+    async fn converge(&self) -> Result<(), String> {
+        let (world, end) = (&self.world, Instant::now() + HEALING);
+        loop {
+            sleep(world.config.options.sync_interval).await;
+            let equal = check::converged(world).and_then(|()| check::given_back(world));
+            if equal.is_ok() || Instant::now() >= end {
+                return equal.and_then(|()| check::sound(world));
+            }
+        }
+    }
+
+    /// Each machine has its own clients, so that one which is paused or cut off does not hold up those of the others.
+    async fn contend(&self, time: Duration) {
+        let (world, end) = (&self.world, Instant::now() + time);
+        let client = |number: usize| async move {
+            while Instant::now() < end {
+                if let Ok(mut connection) = self.connect(number % world.len()) {
+                    self.workload.any_step(&mut connection).await;
+                }
+                let think = world.below(world.config.think.as_millis() as u64);
+                sleep(Duration::from_millis(1 + think)).await;
+            }
+        };
+        join_all((0..world.config.clients.max(world.len())).map(client)).await;
+    }
+
+    fn connect(&self, at: usize) -> Result<SimConnection, String> {
+        let world = &self.world;
+        if !self.has_leases {
+            // A node that has restarted has them on again.
+            for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
+                node.coordinator.leases.set_on(false);
+            }
+        }
+        let serving = world.node(at).filter(|_| world.serves(at));
+        let (node, env) = serving.ok_or_else(|| format!("node {at} takes no clients"))?;
+        Ok(SimConnection {
+            at,
+            node,
+            env,
+            keys: self.keys,
+            watched: Vec::new(),
+        })
+    }
+}
+
+/// A connection to one life of a node.
+struct SimConnection {
+    at: usize,
+    node: Arc<Node>,
+    env: Arc<SimEnv>,
+    keys: Keys,
+    watched: Vec<WatchedKey>,
+}
+
+impl Connection for SimConnection {
+    fn node(&self) -> usize {
+        self.at
+    }
+
+    async fn send(&mut self, request: Request) -> Result<Value, Outcome> {
+        let (coordinator, keys) = (self.node.coordinator.clone(), self.keys);
+        let mut watched = std::mem::take(&mut self.watched);
+        let (tell, told) = oneshot::channel();
+        self.env.spawn(Box::pin(async move {
+            let finished = serve(&coordinator, keys, &mut watched, request).await;
+            let was_error = finished.reply.is_error();
+            let Finished { outcome, reply, .. } = finished.gathered().await;
+            // A server closes the connection if a long reply breaks off.
+            if was_error || !reply.is_error() {
+                let _ = tell.send((outcome, value_of(reply), watched));
+            }
+        }));
+        let (outcome, reply, watched) = timeout(TIMEOUT, told)
+            .await
+            .map_err(|_| Outcome::Open("no answer".into()))?
+            .map_err(|_| Outcome::Open("the connection broke".into()))?;
+        match outcome {
+            CommandOutcome::Done => {
+                self.watched = watched;
+                Ok(reply)
+            }
+            CommandOutcome::NotDone(Obstacle::Rejected) => Err(Outcome::Malformed(reply.text())),
+            CommandOutcome::NotDone(_) => Err(Outcome::NotDone(reply.text())),
+            CommandOutcome::Unknown(_) => Err(Outcome::Unknown(reply.text())),
+        }
+    }
+}
+
+/// What the server does with a request.
+async fn serve(
+    coordinator: &Arc<Coordinator>,
+    spread: Keys,
+    watched: &mut Vec<WatchedKey>,
+    request: Request,
+) -> Finished {
+    let quorum = Quorum::default();
+    let bytes = |words: Vec<String>| words.into_iter().map(Bytes::from).collect::<Arguments>();
+    let task = match request {
+        Request::Command(Command { db, words }) => {
+            let args = bytes(words);
+            let task = Task::new(resolve(&args).unwrap(), args, Db(db), quorum);
+            return coordinator.finish(coordinator.start(task)).await;
+        }
+        Request::Watch { db, key } => {
+            match coordinator.seen(Db(db), quorum, &[key.into()]).await {
+                Ok(seen) => watched.extend(seen),
+                Err(failed) => return failed,
+            }
+            return Reply::ok().into();
+        }
+        Request::Transaction(commands) => {
+            let commands = commands.into_iter().map(|it| (Db(it.db), bytes(it.words)));
+            let commands: Vec<_> = commands.collect();
+            let queued = commands.iter().map(|(db, args)| (*db, args));
+            transaction::task(commands[0].0, quorum, &std::mem::take(watched), queued)
+        }
+        Request::Script { db, keys, args } => {
+            let (keys, args) = (bytes(keys), bytes(args));
+            let program = Arc::new(Program::new(SCRIPT.into()).unwrap()).into();
+            let place = match spread {
+                Keys::Anywhere => keys.first().cloned().unwrap_or_default(),
+                // The key of its first command.
+                Keys::OneSlot => args[3].clone(),
+            };
+            script::task(
+                Db(db),
+                quorum,
+                &program,
+                false,
+                None,
+                &place,
+                (&keys, &args),
+            )
+        }
+    };
+    let started = match spread {
+        Keys::Anywhere => coordinator.start_step(task, ClientMode::Standalone, script::needs_more),
+        Keys::OneSlot => coordinator.start(task),
+    };
+    coordinator.finish(started).await
+}
+
+fn value_of(reply: Reply) -> Value {
+    match reply.into_whole() {
+        Reply::Nil | Reply::NilArray => Value::Nil,
+        Reply::Int(number) => Value::Int(number),
+        Reply::Simple(text) | Reply::Bulk(text) => Value::Text(text.to_vec()),
+        Reply::Array(items) => Value::Many(items.into_iter().map(value_of).collect()),
+        Reply::Error(text) => Value::Error(String::from_utf8_lossy(&text).into_owned()),
+        other => Value::Error(format!("{other:?}")),
+    }
+}
