@@ -14,7 +14,7 @@ INSTALLED = HERE.parent.parent / "target" / "clients"
 PIP = ["--quiet", "--no-compile"]
 
 
-def node_programs():
+def node_programs() -> pathlib.Path:
     """Where `node` and `npm` are: the machine's, if they are new enough for the libraries, else our own."""
     found = shutil.which("node")
     if found and shutil.which("npm"):
@@ -42,7 +42,7 @@ def npm():
     return ["env", f"PATH={node_programs()}:{os.environ['PATH']}", node_programs() / "npm"]
 
 
-def install_node(name, package):
+def install_node(name: str, package: pathlib.Path) -> pathlib.Path:
     """What a package.json names; answers where it is."""
     directory, programs = INSTALLED / name, node_programs()
     if programs.is_relative_to(INSTALLED):

@@ -102,7 +102,7 @@ def single(binary, directory, log, *directives):
 class Local:
     """`redynamo local`: it says which process is which node, and how to bring back one that died. Others may join."""
 
-    def __init__(self, binary, count, directory, log):
+    def __init__(self, binary, count, directory, log, cluster_mode=True):
         self.binary, self.directory, self.joined, self.joins = binary, directory, None, 0
         base = free_base(2 * count)
         cluster_base = base + count
@@ -112,8 +112,8 @@ class Local:
         self.pids, self.commands, self.returned = {}, {}, {}
         self.changed = threading.Condition()
         self.process = subprocess.Popen(
-            [binary, "local", str(count), "--port", str(base), "--cluster-port", str(cluster_base), "--dir", directory,
-             "--strict-databases", str(STRICT)],
+            [binary, "local", str(count), "--port", str(base), "--dir", directory, "--strict-databases", str(STRICT),
+             *(["--cluster-port", str(cluster_base)] if cluster_mode else [])],
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=clean_environment(),
         )
         self.reader = threading.Thread(target=self.read, daemon=True)

@@ -31,7 +31,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
 # They start nodes of their own.
-BY_THEMSELVES = ["ordinary", "readme", "restarts", "sentinel", "tls"]
+BY_THEMSELVES = ["contention", "ordinary", "readme", "restarts", "sentinel", "tls"]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
 # Longer than any script takes on a busy machine.
@@ -78,6 +78,7 @@ def all_suites():
         "node-redis-cluster": [node, "cluster.mjs", "redis"],
         "applications": [python, "applications.py"],
         "bullmq": [node, "bullmq.mjs"],
+        "contention": [sys.executable, "contention.py"],
         "phpredis": ["php", "phpredis.php"],
         "redis-rb": ["ruby", "redis_rb.rb"],
         "redis-cli": [sys.executable, "redis_cli.py"],
@@ -93,9 +94,10 @@ def all_suites():
 
 def install(suites):
     """Installs the libraries that are not there yet, in the versions that this directory names."""
-    if any("py" in name.split("-") or name in ("applications", "restarts", "sentinel", "tls") for name in suites):
+    if any("py" in name.split("-") or name in ("applications", "contention", "restarts", "sentinel", "tls") for name in suites):
         install_python()
-    if {"ioredis", "iovalkey", "node-redis", "bullmq", "sentinel", "tls"} & {name.removesuffix("-cluster") for name in suites}:
+    need_node = {"ioredis", "iovalkey", "node-redis", "bullmq", "contention", "sentinel", "tls"}
+    if need_node & {name.removesuffix("-cluster") for name in suites}:
         install_node("node", HERE / "package.json")
 
 
