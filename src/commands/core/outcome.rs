@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     /// Clients and nodes of 0.2.0 go by these texts, and nodes of this version by their positions.
-    const RELEASED: [&str; 13] = [
+    const RELEASED: [&str; 14] = [
         "SCRIPT",
         "SCRIPT",
         "NOREPLICAS not done: SCRIPT",
@@ -161,6 +161,7 @@ mod tests {
         "\u{1}ELSEWHERE",
         "UNKNOWN it may or may not have been done: SCRIPT",
         "UNKNOWN it may or may not have been done: the coordinator did not answer",
+        "\u{1}TERM",
     ];
 
     #[test]
@@ -175,7 +176,7 @@ mod tests {
             };
             assert_eq!(CommandOutcome::of_released(&reply), outcome);
         }
-        assert_eq!(CommandOutcome::of_number(13), None);
+        assert_eq!(CommandOutcome::of_number(14), None);
     }
 
     #[test]
