@@ -27,7 +27,9 @@ async function redlock(program) {
 
 async function bottleneck(program) {
   const spare = 10
-  const options = { id: 'api', datastore: 'ioredis', Redis, maxConcurrent: 2, reservoir: program.jobs + spare }
+  // It drops a client that a slow machine delays for a second, and with the errors of Redis 7 that one never registers again.
+  const clientTimeout = 2 * Date.now()
+  const options = { id: 'api', datastore: 'ioredis', Redis, maxConcurrent: 2, clientTimeout, reservoir: program.jobs + spare }
   const limiters = addresses.map((clientOptions) => program.watched(new Bottleneck({ ...options, clientOptions })))
   await Promise.all(limiters.map((limiter) => limiter.ready()))
   await program.produce(limiters, (id, limiter) => {
