@@ -131,7 +131,8 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
     deltas
         .chunks(16)
         .for_each(|some| node.replica().look_at_deltas(some.iter()));
-    for delta in deltas {
+    for mut delta in deltas {
+        drop_overtaken_patches(node, &mut delta);
         let request = Request::Apply {
             delta,
             term: None,
@@ -152,4 +153,23 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
         .await
         .iter()
         .all(|it| matches!(it, Response::Done | Response::NonVoting))
+}
+
+/// Leaves out the rows with a patch whose base has been superseded here, as by an unfenced write. No retry could apply it. Its dot
+/// stays unseen, so a sync brings its result if any replica has that.
+fn drop_overtaken_patches(node: &Node, delta: &mut Delta) {
+    let (replica, region) = (node.replica(), delta.region);
+    let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
+        let base = text.patch()?.base?;
+        let is_gone = !replica.has(region, dot)
+            && replica.has(region, base)
+            && !replica.cell(region, row).ok()?.holds(base);
+        is_gone.then(|| row.clone())
+    });
+    let overtaken: BTreeSet<_> = overtaken.collect();
+    if !overtaken.is_empty() {
+        delta.rows.retain(|(row, _)| !overtaken.contains(row));
+        // Without rows this would count as a dot to gain.
+        delta.first = None;
+    }
 }
