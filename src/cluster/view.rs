@@ -576,7 +576,8 @@ impl ClusterView {
 
     /// Whether other nodes than its owners could take writes for a region.
     pub fn has_stand_ins(&self, region: Region) -> bool {
-        !self.ring.stand_ins_of(region).is_empty() || self.is_changing(region.partition)
+        let is_new = |node| !self.ring.owners_of(region).contains(node);
+        !self.ring.stand_ins_of(region).is_empty() || self.pending_owners(region).iter().any(is_new)
     }
 
     /// Whether this node is the whole cluster, and the layout says so too.

@@ -5,6 +5,7 @@
 //! replaces itself never leave it, but their dots do, as superseded: so that clocks stay without gaps.
 
 mod collections;
+mod expired;
 mod key_changes;
 mod reading;
 mod regions;
@@ -445,7 +446,7 @@ impl<'a> Draft<'a> {
         self.looked = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.reap_collections(key, &may);
+            return self.reap_collections(key, &may, super::look::PAGE as u64);
         }
         let spent = |version: &Version| {
             matches!(

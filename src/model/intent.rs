@@ -8,7 +8,7 @@ use super::draft::RegionChanges;
 use super::text::load_open;
 use super::{Changed, Delta, Fault, RowKey};
 use crate::base::codec::{DecodeError, Reader};
-use crate::base::id::{ActorId, Db, Region, Term};
+use crate::base::id::{ActorId, Db, Partition, Region, Term};
 use crate::base::wire::wire;
 use crate::causality::cell::texts_of;
 use crate::causality::text::{LargeText, Loan};
@@ -46,6 +46,13 @@ pub struct Part {
     pub dot: Dot,
 }
 
+impl Part {
+    /// Whether a majority of owners decides on it. Otherwise it has no term: see rule 20 (sloppy parts).
+    pub fn is_fenced(&self) -> bool {
+        self.term != Term::NONE
+    }
+}
+
 /// The parts of a step that have the same owners, with their deltas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Intent {
@@ -67,9 +74,20 @@ impl Intent {
         std::iter::once(&self.id).chain(&self.further)
     }
 
-    /// All parts of its step.
+    /// The terms of its own parts.
+    pub fn terms(&self) -> impl Iterator<Item = (Partition, Term)> {
+        self.parts()
+            .filter(|part| part.is_fenced())
+            .map(|part| (part.region.partition, part.term))
+    }
+
+    /// All parts that decide on its step.
     pub fn step(&self) -> Vec<Part> {
-        self.parts().chain(&self.elsewhere).copied().collect()
+        self.parts()
+            .chain(&self.elsewhere)
+            .copied()
+            .filter(Part::is_fenced)
+            .collect()
     }
 
     /// Whether a piece is in a blob, here or at a peer.

@@ -85,6 +85,16 @@ pub fn has_ended(head: &Cell, now: u64) -> bool {
         && kind_of_head(head, 0).is_some()
 }
 
+/// Whether a key has ended or one of its fields may have, and is still stored.
+#[inline]
+pub fn has_expired_part(head: &Cell, now: u64) -> bool {
+    let is_due = |part: &KindSummary| part.ending > 0 && part.next_end < now;
+    has_ended(head, now)
+        || head
+            .summary()
+            .is_some_and(|summary| summary.parts.iter().any(is_due))
+}
+
 /// When something of a key ends next, as far as its head row tells.
 pub fn next_end_of_head(head: &Cell, now: u64) -> Option<u64> {
     let text = Visible::of(head.versions(), now).and_then(|visible| visible.deadline().ms());
@@ -689,7 +699,7 @@ impl Look for View<'_> {
 
     fn known(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
         Ok(HeadFacts {
-            head: self.row(&self.head_row(key))?,
+            head: self.cell(key)?,
             changed: None,
         })
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::Image;
-use super::look::{Look, PAGE, RowPage};
+use super::look::{Look, PAGE, RowPage, has_expired_part};
 use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, TextSizes};
@@ -220,6 +220,7 @@ pub struct View<'a> {
     sealer: &'a Sealer,
     db: Db,
     moment: Moment,
+    has_met_expired: bool,
 }
 
 impl<'a> View<'a> {
@@ -235,6 +236,7 @@ impl<'a> View<'a> {
             sealer,
             db,
             moment,
+            has_met_expired: false,
         }
     }
 
@@ -268,7 +270,14 @@ impl<'a> View<'a> {
 
     /// The cell of a key, hidden versions and all.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        self.row_source.head(&RowKey::head(self.db, key))
+        let cell = self.row_source.head(&RowKey::head(self.db, key))?;
+        self.has_met_expired |= has_expired_part(&cell, self.now());
+        Ok(cell)
+    }
+
+    /// Whether something of a key that it has read has expired, and is still stored.
+    pub fn has_met_expired(&self) -> bool {
+        self.has_met_expired
     }
 
     /// When and how often `key` was used.

@@ -15,7 +15,7 @@ use crate::base::id::NodeId;
 use crate::model::Delta;
 use crate::model::intent::{Intent, Part};
 use crate::peer::{Request, Response, StepRequest, StepResponse};
-use crate::replication::step::{self, acceptor, verdict};
+use crate::replication::step::{self, acceptor, sloppy, verdict};
 
 /// The pause between two checks for intents that stay: while keys are locked for one, and otherwise.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
@@ -107,6 +107,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
         .filter(|body| body.large().is_some() && HEADROOM.is_limited())
     {
         _ if !committed => true,
+        _ if !intent.id.is_fenced() => Box::pin(sloppy::finish(coordinator, &intent)).await,
         Some(body) => {
             Box::pin(
                 coordinator
@@ -132,7 +133,7 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
         .chunks(16)
         .for_each(|some| node.replica().look_at_deltas(some.iter()));
     for mut delta in deltas {
-        drop_overtaken_patches(node, &mut delta);
+        acceptor::drop_overtaken_patches(node.replica(), &mut delta);
         let request = Request::Apply {
             delta,
             term: None,
@@ -153,23 +154,4 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
         .await
         .iter()
         .all(|it| matches!(it, Response::Done | Response::NonVoting))
-}
-
-/// Leaves out the rows with a patch whose base has been superseded here, as by an unfenced write. No retry could apply it. Its dot
-/// stays unseen, so a sync brings its result if any replica has that.
-fn drop_overtaken_patches(node: &Node, delta: &mut Delta) {
-    let (replica, region) = (node.replica(), delta.region);
-    let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
-        let base = text.patch()?.base?;
-        let is_gone = !replica.has(region, dot)
-            && replica.has(region, base)
-            && !replica.cell(region, row).ok()?.holds(base);
-        is_gone.then(|| row.clone())
-    });
-    let overtaken: BTreeSet<_> = overtaken.collect();
-    if !overtaken.is_empty() {
-        delta.rows.retain(|(row, _)| !overtaken.contains(row));
-        // Without rows this would count as a dot to gain.
-        delta.first = None;
-    }
 }

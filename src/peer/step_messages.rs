@@ -66,6 +66,14 @@ pub enum StepRequest {
     },
     /// To a runner: is it still at work on this step?
     IsRunning { step: u64 },
+    /// To a coordinator: apply the sloppy parts of a committed step in these regions, and copy them to `quorum`.
+    Deliver {
+        intent: Intent,
+        regions: Vec<Region>,
+        quorum: Quorum,
+    },
+    /// To a node that stores sloppy parts: remove them.
+    Delivered { id: Part },
     /// Pass an encoded request on to a node that the sender cannot reach.
     Relay { to: NodeId, request: Bytes },
 }
@@ -78,8 +86,13 @@ pub enum Action {
     Lock {
         waits: bool,
         shared: bool,
+        quorum: Quorum,
         queries: Vec<Query>,
     },
+    /// Join a step that clears these regions, and fence them.
+    TakeOver { regions: Vec<Region> },
+    /// Wait for a lock on all keys, and name those of these regions that were ever written.
+    LockAll { regions: Vec<Region> },
     /// Answer more queries, if their keys are locked for the step or are free.
     Read { queries: Vec<Query> },
     /// Issue so many dots in these regions, and confirm the terms of all others that were read. A step that `grows` needs room.
@@ -141,6 +154,8 @@ pub enum Found {
     },
     /// The correction to the `WATCH` fingerprint of a key.
     DigestOffset { head: Bytes, offset: u128 },
+    /// The step is to delete the expired keys that it meets in this region.
+    Reapable { region: Region },
     /// Answers [`Query::Rank`].
     Rank { row: Bytes, rank: u64 },
     /// Answers [`Query::AtRank`].
@@ -201,6 +216,8 @@ pub enum StepResponse {
     },
     /// Another step holds a key.
     Contended,
+    /// The step waits for its keys in a queue that moves. It keeps its place if the request is repeated.
+    Queued,
     /// What was read, and where the dots of its regions begin.
     Read {
         regions: Vec<(Region, (Term, DotSource))>,
@@ -222,7 +239,9 @@ impl StepRequest {
     /// The intents that it carries.
     pub fn intents_mut(&mut self) -> &mut [Intent] {
         match self {
-            StepRequest::Accept { intent } => std::slice::from_mut(intent),
+            StepRequest::Accept { intent } | StepRequest::Deliver { intent, .. } => {
+                std::slice::from_mut(intent)
+            }
             StepRequest::Fence { intents, .. }
             | StepRequest::Participate {
                 action: Action::Prepare { intents },
@@ -289,15 +308,19 @@ wire!(enum StepRequest {
     8 => Participate { runner, step, action },
     9 => IsRunning { step },
     10 => Relay { to, request },
+    11 => Deliver { intent, regions, quorum },
+    12 => Delivered { id },
 });
 wire!(enum Action {
-    1 => Lock { waits, shared, queries },
+    1 => Lock { waits, shared, quorum, queries },
     2 => Read { queries },
     3 => Reserve { counts, grows },
     4 => Prepare { intents },
     5 => Commit { quorum, fed, blocking },
     6 => Confirm {},
     7 => Leave {},
+    8 => TakeOver { regions },
+    9 => LockAll { regions },
 });
 wire!(enum Query {
     1 => Row { row },
@@ -312,6 +335,7 @@ wire!(enum Found {
     3 => Rank { row, rank },
     4 => AtRank { row, rank, found },
     5 => Pages { id, start, bytes },
+    6 => Reapable { region },
 });
 wire!(enum PartState {
     1 => Chosen {},
@@ -330,6 +354,7 @@ wire!(enum StepResponse {
     8 => Read { regions, found },
     9 => Failed { outcome, reply },
     10 => Wrote { reply, dots },
+    11 => Queued {},
 });
 wire!(struct StepOptions { any_keys, one_database, attempt });
 wire!(struct Attempt { number, term });

@@ -85,11 +85,7 @@ impl IntentLog {
     pub fn accept(&self, intent: Arc<Intent>) -> Result<Ticket, Rejection> {
         // A successor reads the intents after its grant, under this lock: so it sees this one, or this sees its term.
         let mut state = self.state.lock();
-        self.check_terms(
-            intent
-                .parts()
-                .map(|part| (part.region.partition, part.term)),
-        )?;
+        self.check_terms(intent.terms())?;
         self.store(&mut state, [intent], Vec::new())
             .map_err(Rejection::Fault)
     }
@@ -158,7 +154,7 @@ impl IntentLog {
             .collect()
     }
 
-    /// The fences of some regions, and the intents with a part in one, at one moment.
+    /// The fences of some regions, and the intents with a fenced part in one, at one moment.
     pub fn of(&self, is_wanted: impl Fn(Region) -> bool) -> (Vec<(Region, Fence)>, Vec<Intent>) {
         let state = self.state.lock();
         let fences = state
@@ -171,7 +167,10 @@ impl IntentLog {
                 .map(|(region, fence)| (*region, fence.clone()))
                 .collect(),
             intents
-                .filter(|it| it.parts().any(|part| is_wanted(part.region)))
+                .filter(|it| {
+                    it.parts()
+                        .any(|part| part.is_fenced() && is_wanted(part.region))
+                })
                 .cloned()
                 .collect(),
         )

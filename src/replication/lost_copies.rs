@@ -22,6 +22,18 @@ struct State {
     /// Each member's incarnation then. None for this node, if it has started since.
     incarnations: BTreeMap<NodeId, Option<u64>>,
     whole_since: Option<Instant>,
+    healing: Healing,
+}
+
+/// Whether the owners have all writes that stand-ins have acknowledged.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Healing {
+    #[default]
+    Unknown,
+    /// All members have been up for long enough.
+    Likely,
+    /// And each has said since that it holds nothing for others.
+    Confirmed,
 }
 
 impl LostCopies {
@@ -37,6 +49,12 @@ impl LostCopies {
             .is_some()
         {
             state.incarnations.clear();
+            if state.healing == Healing::Unknown {
+                state.healing = Healing::Likely;
+            }
+        }
+        if !is_whole || view.epoch.is_changing() {
+            state.healing = Healing::Unknown;
         }
         for (node, standing) in &view.nodes {
             state
@@ -49,6 +67,24 @@ impl LostCopies {
     /// A stand-in still holds data that owners may lack.
     pub(super) fn postpone_healing(&self) {
         self.0.lock().whole_since = None;
+        self.doubt();
+    }
+
+    pub(super) fn healing(&self) -> Healing {
+        self.0.lock().healing
+    }
+
+    /// Stand-ins may hold data.
+    pub(super) fn doubt(&self) {
+        self.0.lock().healing = Healing::Unknown;
+    }
+
+    /// No stand-in holds data.
+    pub(super) fn confirm_healing(&self) {
+        let mut state = self.0.lock();
+        if state.healing == Healing::Likely {
+            state.healing = Healing::Confirmed;
+        }
     }
 
     /// The members that have left or were removed.

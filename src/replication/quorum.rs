@@ -153,11 +153,15 @@ impl Quorums {
 
     /// What a command needs for a read: never more replicas than there are owners, never none.
     pub fn read(&self, task: &Task, owners: usize) -> Need {
-        let set = self.read_of(task.db);
+        self.read_with(task.db, task.quorum, owners)
+    }
+
+    /// The quorum of a read of `db` whose client asks for `quorum`.
+    pub fn read_with(&self, db: Db, quorum: Quorum, owners: usize) -> Need {
         Need::of(
-            task.quorum.read.unwrap_or(set),
+            quorum.read.unwrap_or(self.read_of(db)),
             owners,
-            task.quorum.strict.unwrap_or(self.is_strict(task.db)),
+            quorum.strict.unwrap_or(self.is_strict(db)),
         )
     }
 

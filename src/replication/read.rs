@@ -170,7 +170,7 @@ impl Coordinator {
                     let waited = began.elapsed();
                     trace::note(Step::Enough(heard.len() + usize::from(here.is_some())));
                     match this.read_here(region, &task, command, &vetted) {
-                        Some(finished) => {
+                        Some((finished, _)) => {
                             metrics::read_waited(need.replicas, waited);
                             break (heard, finished);
                         }
@@ -189,7 +189,7 @@ impl Coordinator {
         }))
     }
 
-    /// Reads under leases, unless this node turns out to have lost something.
+    /// Reads under leases, unless this node turns out to have lost something, or has to delete an expired key first.
     #[inline]
     pub(super) fn read_if_leased(
         &self,
@@ -202,8 +202,12 @@ impl Coordinator {
         if !self.leases.cover_read(view, region, need.replicas) {
             return None;
         }
-        let finished = self.read_here(region, task, command, &Vetted::default())?;
-        if self.replica.intake().check_sound().is_err() || !self.may_give_dots() {
+        let (finished, has_met_expired) =
+            self.read_here(region, task, command, &Vetted::default())?;
+        if self.replica.intake().check_sound().is_err()
+            || !self.may_give_dots()
+            || has_met_expired && self.decides_expiry(region)
+        {
             return None;
         }
         metrics::LEASED_READS.increment();
@@ -226,7 +230,7 @@ impl Coordinator {
     ) -> Started {
         let finished = self
             .read_here(region, task, command, &Vetted::default())
-            .unwrap_or_else(|| Finished::not_done(KEEPS_CHANGING));
+            .map_or_else(|| Finished::not_done(KEEPS_CHANGING), |it| it.0);
         trace::note(Step::Enough(1));
         Started::Done(if task.quorum.report {
             self.reported(finished, region, 1, [view.me])
@@ -237,7 +241,12 @@ impl Coordinator {
 
     /// Whether this node counts for a read, and which peers to ask besides: owners first, then
     /// stand-ins.
-    fn to_read(&self, view: &ClusterView, region: Region, need: Need) -> (Option<NodeId>, Asking) {
+    pub(super) fn to_read(
+        &self,
+        view: &ClusterView,
+        region: Region,
+        need: Need,
+    ) -> (Option<NodeId>, Asking) {
         let replica_slots = view.replica_slots(region);
         // Nobody else is there to be asked: what this node has in its store is all there is, also when that has failed.
         let counts_here =
@@ -259,14 +268,15 @@ impl Coordinator {
         (here, asking)
     }
 
-    /// Evaluates a read, unless its rows have gained a version since the peers were heard.
+    /// Evaluates a read, unless its rows have gained a version since the peers were heard. Also returns
+    /// [`View::has_met_expired`].
     fn read_here(
         &self,
         region: Region,
         task: &Task,
         command: ReadCommand,
         vetted: &Vetted,
-    ) -> Option<Finished> {
+    ) -> Option<(Finished, bool)> {
         let call = Call {
             spec: task.spec,
             args: &task.args,
@@ -276,20 +286,20 @@ impl Coordinator {
             length: self.length_of(task),
             may_refuse: true,
         };
-        let answer = self
-            .replica
-            .view_keys((region, demand), self.env.now_ms(), |view| {
-                trace::note(Step::Locked);
-                if !self.is_vetted(vetted, task, |key| view.cell(key)) {
-                    None
-                } else if transaction::sees(call.spec) {
-                    Some(self.see(&call, view))
-                } else {
-                    Some(command(&call, view))
-                }
-            })?;
+        let (answer, has_met_expired) =
+            self.replica
+                .view_keys((region, demand), self.env.now_ms(), |view| {
+                    trace::note(Step::Locked);
+                    if !self.is_vetted(vetted, task, |key| view.cell(key)) {
+                        None
+                    } else if transaction::sees(call.spec) {
+                        Some((self.see(&call, view), view.has_met_expired()))
+                    } else {
+                        Some((command(&call, view), view.has_met_expired()))
+                    }
+                })?;
         trace::note(Step::Evaluated);
-        Some(answer.into())
+        Some((answer.into(), has_met_expired))
     }
 
     /// Whether the peers' answers cover the rows of a command's keys, as `cell` reads them under the region's lock. A

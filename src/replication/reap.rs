@@ -4,6 +4,9 @@
 //! cut off or paused may have acknowledged a longer TTL. So the coordinator first reads from enough
 //! peers to know every acknowledged write. While too many are away, expired keys stay hidden but
 //! stored.
+//!
+//! Where no stand-in can have such a write, a step deletes each expired key that it meets. So a key that one client has found expired
+//! stays gone, whatever the clock of the next coordinator shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,19 +17,23 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
 
-use super::Coordinator;
+use super::lost_copies::Healing;
 use super::quorum::to_meet_all;
 use super::read::Asking;
 use super::repair::throttle::Work;
 use super::step::{entry, takeover};
 use super::write::fan_out::Nodes;
-use crate::base::id::{NodeId, Partition, Region};
+use super::{Coordinator, MAX_HOPS, Task, arguments};
+use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::cluster::ClusterView;
+use crate::commands::core::session::Quorum;
+use crate::commands::resolve;
 use crate::env::blocking;
+use crate::model::look::has_expired_part;
 use crate::model::{Fault, RowKey};
 use crate::peer::{Request, Response};
-use crate::replica::Expired;
+use crate::replica::{Expired, Intake};
 
 /// Keys that one turn reaps in one region.
 const BATCH: usize = 200;
@@ -44,9 +51,80 @@ impl Coordinator {
         self.lost_copies.observe(&self.view.load());
     }
 
+    /// Whether steps in a region delete the expired keys that they meet: its fence covers every acknowledged extension.
+    pub(super) fn decides_expiry(&self, region: Region) -> bool {
+        let view = self.view.load();
+        let owners = view.ring.owner_count(region);
+        let need = self.quorums.write_all(region.db, owners);
+        view.has_steps()
+            && region.db != Db::OWN
+            && need.replicas > owners / 2
+            && self.replica.intake().takes(Intake::Removals)
+            && (need.strict
+                || !view.has_stand_ins(region)
+                || self.lost_copies.healing() == Healing::Confirmed)
+    }
+
+    /// Whether a read has to be a step, because something of its keys has expired.
+    pub(super) fn has_to_reap(&self, region: Region, task: &Task) -> bool {
+        let has_expired = |row: &Bytes| {
+            self.replica
+                .cell(region, row)
+                .is_ok_and(|cell| has_expired_part(&cell, self.env.now_ms()))
+        };
+        self.rows_of(region, task).iter().any(has_expired) && self.decides_expiry(region)
+    }
+
+    /// Asks all members whether they hold rows for the owners of this node's regions.
+    async fn confirm_healing(&self, view: &ClusterView) {
+        let own = view
+            .ring
+            .partitions()
+            .iter()
+            .filter(|it| view.coordinator(*it) == Some(view.me));
+        let regions: Vec<Region> = own
+            .flat_map(|partition| {
+                (0..self.databases).map(move |db| Region {
+                    db: Db(db as u8),
+                    partition,
+                })
+            })
+            .filter(|region| !self.quorums.is_strict(region.db))
+            .collect();
+        let strays = self.strays(view, &regions).await;
+        let has_none = |node: &NodeId| {
+            let is_own = |region: &Region| view.holders(*region).contains(node);
+            strays.get(node).map_or_else(
+                || regions.iter().all(is_own),
+                |held| held.iter().all(is_own),
+            )
+        };
+        if view.nodes.keys().all(has_none) {
+            self.lost_copies.confirm_healing();
+        } else {
+            self.lost_copies.doubt();
+        }
+    }
+
+    /// Has steps meet expired keys. Returns whether all have ended well.
+    async fn reap_by_steps(self: &Arc<Self>, db: Db, expired: &[Expired]) -> bool {
+        let looks = expired.iter().map(|Expired { key, .. }| async move {
+            let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
+            let task = Task {
+                hops: MAX_HOPS,
+                ..Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN)
+            };
+            Some(self.finish(self.start(task)).await).filter(|finished| !finished.reply.is_error())
+        });
+        join_all(looks).await.iter().all(Option::is_some)
+    }
+
     /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
     pub async fn reap(self: &Arc<Self>, skew: Duration) {
         let view = self.view.load_full();
+        if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
+            self.confirm_healing(&view).await;
+        }
         // A node whose clock is behind still sees the key, and its extension of the TTL may be in
         // flight.
         let late = if view.is_alone() {
@@ -117,6 +195,7 @@ impl Coordinator {
             .await;
         if !self.hear_of(view, region, &expired, strays).await?
             || !takeover::confirm(self, fence.as_slice()).await
+            || self.decides_expiry(region) && !self.reap_by_steps(region.db, &expired).await
         {
             return Ok(());
         }

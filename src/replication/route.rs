@@ -327,6 +327,7 @@ impl Coordinator {
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
                         && task.until_ms.is_none()
+                        && !task.step_options().any_keys
                         && self.progress.last(Some(region)) >= Some(sent);
                     if !was_held_up {
                         return finished;

@@ -18,7 +18,7 @@ use crate::causality::{Clock, Dot};
 use crate::peer::{PeerRefusal, Request, Response};
 use crate::resp::Reply;
 
-/// How long to wait before owners that did not have it are asked again.
+/// The longest pause before owners that did not have it are asked again.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A connection's database and writes.
@@ -61,7 +61,8 @@ impl Coordinator {
         synced: bool,
     ) -> i64 {
         let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
-        let mut open = writes.open(synced);
+        // An owner applies a step a moment after its reply.
+        let (mut open, mut pause) = (writes.open(synced), PAUSE / 16);
         loop {
             let limit = deadline.unwrap_or_else(|| Instant::now() + self.timeout);
             let mut counts = Vec::new();
@@ -81,7 +82,8 @@ impl Coordinator {
             if have >= wanted || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return have;
             }
-            sleep(PAUSE).await;
+            sleep(pause).await;
+            pause = PAUSE.min(pause * 2);
         }
     }
 

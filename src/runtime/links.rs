@@ -28,7 +28,7 @@ use crate::env::CallError;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::peer::frame::take_frame;
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, StepRequest};
 use crate::tls::Stream;
 
 /// Most bytes of requests that may wait for one peer: a peer that does not read is as good as away.
@@ -52,6 +52,9 @@ const TAKEN_PER_MICRO: u64 = 4;
 /// When a link moves to a better connection: how long requests wait so that they overtake none on the old one, and how long
 /// answers may still come on that.
 const SWITCH: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+
+/// How long the outcome of a step waits for the next request, if steps follow each other as closely as this.
+const COMPANY: Duration = Duration::from_millis(2);
 
 /// A connection that both sides trust.
 type Trusted = (Stream, Protection);
@@ -85,6 +88,10 @@ struct LinkState {
     out: Outbox,
     /// Whether a batch of changes or questions is among what waits.
     has_batch: bool,
+    /// Whether all that waits may wait for [`COMPANY`].
+    may_wait: bool,
+    /// When the outcome of a step was last sent.
+    concluded: Option<Instant>,
     last_id: u64,
     /// The last request that was taken out of the buffer to be written.
     last_taken: u64,
@@ -246,7 +253,17 @@ impl Link {
         if !state.has_room(most_bytes) {
             return None;
         }
-        let was_empty = state.out.is_empty();
+        let step = match request {
+            Request::Step(step) => Some(&**step),
+            _ => None,
+        };
+        let may_wait = matches!(step, Some(StepRequest::Conclude { .. }))
+            && state
+                .concluded
+                .replace(Instant::now())
+                .is_some_and(|last| last.elapsed() < COMPANY);
+        let wakes = state.out.is_empty() || state.may_wait && !may_wait;
+        state.may_wait = may_wait && (state.may_wait || state.out.is_empty());
         state.last_id += 1;
         let id = state.last_id;
         let features = state.features;
@@ -255,11 +272,11 @@ impl Link {
             .out
             .push(id, is_urgent, |out| request.put(features, out));
         state.has_batch |= matches!(request, Request::Changes(_) | Request::Rows(_))
-            || matches!(request, Request::Step(step) if matches!(**step, crate::peer::StepRequest::Accept { .. }));
+            || matches!(step, Some(StepRequest::Accept { .. }));
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);
-        if was_empty {
+        if wakes {
             self.bell.notify_one();
         }
         Some(receiver)
@@ -411,6 +428,7 @@ impl Link {
         while self.state.lock().out.is_empty() {
             self.bell.notified().await;
         }
+        while self.state.lock().may_wait && timeout(COMPANY, self.bell.notified()).await.is_ok() {}
     }
 
     async fn last_is_answered(&self) {

@@ -18,8 +18,9 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World};
 use tokio::time::{sleep, timeout};
 
-use super::scenarios::{config, coordinated_by, send, started};
+use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
+use super::whole_steps::cut_off_two;
 
 const MOMENT: Duration = Duration::from_millis(100);
 const LONG: Duration = Duration::from_secs(10);
@@ -489,5 +490,61 @@ fn a_push_across_coordinators_ends_while_its_region_takes_other_writes() {
             () = writing => false,
             moved = rig.say(0, &moving) => moved == Reply::bulk("moved"),
         }
+    });
+}
+
+/// See rule 20 (sloppy parts).
+#[test]
+fn a_step_without_a_majority_is_finished_if_its_runner_dies_between_two_deliveries() {
+    check(5, &[Bug::IntentNotStored], async |rig| {
+        let world = &rig.world;
+        // Of nodes 0 and 1, only this one owns the key.
+        let [a, b] = [0, 1].map(|at| {
+            let owners =
+                |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
+            keys_of(world, at)
+                .find(|key| !owners(key).contains(&(1 - at)))
+                .unwrap()
+        });
+        cut_off_two(world).await;
+        rig.disturb(Transit::Swallowed, |_, it| {
+            matches!(it, StepRequest::Deliver { .. })
+        });
+        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        for other in 2..5 {
+            world.set_cut(1, other, None);
+            world.set_cut(other, 1, None);
+        }
+        rig.heal().await;
+        sleep(LONG).await;
+        rig.both_are(2, (&a, &b), "new").await
+    });
+}
+
+#[test]
+fn sloppy_parts_are_dropped_if_a_fenced_part_of_their_step_is_rejected() {
+    check(5, &[Bug::IntentNamesNoOtherParts], async |rig| {
+        let world = &rig.world;
+        // The first has one owner among nodes 2 to 4, and the second has most of them there.
+        let owners = |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
+        let a = keys_of(world, 2)
+            .find(|key| owners(key).iter().all(|at| *at <= 2))
+            .unwrap();
+        let b = keys_of(world, 3)
+            .find(|key| owners(key).contains(&4) && !owners(key).contains(&2))
+            .unwrap();
+        cut_off_two(world).await;
+        assert_eq!(
+            rig.say(2, &format!("MSET {a} old {b} old")).await,
+            Reply::ok()
+        );
+        rig.disturb(Transit::Swallowed, is_prepare);
+        assert!(
+            rig.say(2, &format!("MSET {a} new {b} new"))
+                .await
+                .is_error()
+        );
+        rig.heal().await;
+        rig.both_are(2, (&a, &b), "old").await
     });
 }

@@ -54,6 +54,7 @@ mod traffic;
 mod transactions;
 mod wait;
 mod waiting;
+mod whole_steps;
 mod zones;
 
 #[path = "../common/list_append/mod.rs"]

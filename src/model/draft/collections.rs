@@ -310,11 +310,12 @@ impl Draft<'_> {
         Ok(true)
     }
 
-    /// Removes what has expired of such a key: all of it, or elements that had deadlines of their own.
+    /// Removes what has expired of such a key: all of it, or at `most` so many elements that had deadlines of their own.
     pub(super) fn reap_collections(
         &mut self,
         key: &[u8],
         may: &dyn Fn(&Bytes) -> bool,
+        most: u64,
     ) -> Result<bool, Fault> {
         let (now, holds) = (self.now(), self.holds(key)?);
         if holds.kind().is_none() {
@@ -328,7 +329,7 @@ impl Draft<'_> {
             if self.part(key, held.kind)?.is_some_and(|part| due(&part))
                 || held.hidden_until.is_some()
             {
-                reaped += self.reap_elements(key, held, may)?;
+                reaped += self.reap_elements(key, held, may, most)?;
             }
         }
         Ok(reaped > 0)
@@ -340,9 +341,10 @@ impl Draft<'_> {
         key: &[u8],
         held: HeldKind,
         may: &dyn Fn(&Bytes) -> bool,
+        most: u64,
     ) -> Result<usize, Fault> {
         if held.hidden_until.is_none() {
-            let mut ended = self.ended(key, held.kind, PAGE as u64)?;
+            let mut ended = self.ended(key, held.kind, most)?;
             ended.retain(|name| may(name));
             for name in &ended {
                 self.change(key, held.kind.tag(), name, |edit| edit.clear_out())?;

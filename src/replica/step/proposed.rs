@@ -52,24 +52,6 @@ impl Replica {
         })
     }
 
-    /// The delta that clears a region, with its dot; `None` if nothing was ever written there.
-    pub fn draft_clear(&self, region: Region) -> Result<Option<(Dot, Delta)>, Fault> {
-        let state = self.regions.existing_for(region, &KeySet::all)?;
-        let Some(mut state) = state.filter(|state| !state.clock.is_empty()) else {
-            return Ok(None);
-        };
-        let counter = state.counter + 1;
-        let dot = self.issue_until(&mut state, counter)?;
-        Ok(Some((
-            dot,
-            Delta {
-                clear: Some(state.clock.clone()),
-                first: Some(dot),
-                ..Delta::new(region)
-            },
-        )))
-    }
-
     /// Reads the rows of one key for a draft on another node.
     pub fn read_rows<T>(
         &self,

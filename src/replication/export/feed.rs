@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::gate::{Closed, Gate};
 use super::records::{Records, decode_row};
@@ -21,7 +21,8 @@ use crate::replica::Tap;
 use crate::replication::Coordinator;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::repair::sync::CatchUpError;
-use crate::replication::step::takeover;
+use crate::replication::step::locks::{Guard, KeyIds, Mode};
+use crate::replication::step::{entry, takeover};
 use crate::resp::Reply;
 
 /// Most feeds of a node. Each keeps the store from dropping old tables, and may fill a tap.
@@ -43,7 +44,7 @@ struct Feed {
     plan: FeedPlan,
     regions: Vec<Region>,
     wanted: AtomicBool,
-    hold: Mutex<Option<Closed>>,
+    hold: Mutex<Option<(Closed, Guard)>>,
     /// Locked by blocking work only.
     output: Mutex<Output>,
 }
@@ -71,7 +72,7 @@ impl Coordinator {
             .ok_or(ExportError::Lost);
         match step {
             FeedStep::Open(plan) => self.open_feed(number, plan).await?,
-            FeedStep::Hold => self.hold_writes(&feed?),
+            FeedStep::Hold => self.hold_writes(&feed?).await?,
             FeedStep::Cut => return self.work_on(feed?, Feed::cut).await,
             FeedStep::Release => drop(feed?.hold.lock().take().ok_or(ExportError::Slow)?),
             FeedStep::Measure => return self.work_on(feed?, |feed, _| feed.measure()).await,
@@ -140,8 +141,15 @@ impl Coordinator {
     }
 
     /// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
-    fn hold_writes(&self, feed: &Arc<Feed>) {
-        *feed.hold.lock() = Some(self.feeds.gate.close());
+    async fn hold_writes(self: &Arc<Self>, feed: &Arc<Feed>) -> Result<(), ExportError> {
+        let guard = entry::lock(
+            self,
+            KeyIds::new(),
+            Mode::Everything,
+            Instant::now() + self.timeout,
+        )
+        .await;
+        *feed.hold.lock() = Some((self.feeds.gate.close(), guard.ok_or(ExportError::Slow)?));
         let feed = Arc::downgrade(feed);
         let longest = self.timeout / 2;
         self.env.spawn(Box::pin(async move {
@@ -150,6 +158,7 @@ impl Coordinator {
                 feed.hold.lock().take();
             }
         }));
+        Ok(())
     }
 
     async fn work_on(

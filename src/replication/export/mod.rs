@@ -1,8 +1,8 @@
 //! Exports: the whole cluster as one RDB snapshot, and its changes after that as Redis commands.
 //!
-//! The exporting node opens a feed at the coordinator of each partition. All of them hold back new writes, then all take
-//! snapshots of their stores, then all go on. So a write in the export began before any snapshot was taken, and every
-//! write that was acknowledged before it began is in the export too.
+//! The exporting node opens a feed at the coordinator of each partition. All of them hold back new writes and let
+//! their steps end, then all take snapshots of their stores, then all go on. So the export has only whole steps, and with
+//! each every write that was acknowledged before it began.
 
 mod feed;
 mod gate;
@@ -133,7 +133,11 @@ impl Export {
             .await
             .into_iter()
             .try_for_each(|opened| opened.map(drop))?;
-        for step in [FeedStep::Hold, FeedStep::Cut, FeedStep::Release] {
+        // In the order in which steps wait for their locks.
+        for node in &export.sources {
+            export.ask(*node, FeedStep::Hold).await?;
+        }
+        for step in [FeedStep::Cut, FeedStep::Release] {
             export.ask_all(step).await?;
         }
         if coordinator.shares(scope)? != shares {

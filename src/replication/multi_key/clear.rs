@@ -1,4 +1,5 @@
-//! FLUSHDB and FLUSHALL: each region is cleared by its coordinator, and acknowledged as a write is.
+//! FLUSHDB and FLUSHALL: [one step](flush) as far as that is possible. Each other region is cleared by its coordinator, and
+//! acknowledged as an unfenced write is.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,10 +48,20 @@ impl Coordinator {
             Some(db) => vec![db],
             None => (0..self.databases).map(|db| Db(db as u8)).collect(),
         };
-        let shares = match self.by_coordinator(scope, dbs) {
+        let mut shares = match self.by_coordinator(scope, dbs) {
             Ok(shares) => shares,
             Err(why) => return Finished::not_done(why),
         };
+        let mut left: Vec<Region> = shares.values().flatten().copied().collect();
+        let fenced = match flush::clear(self, &mut left).await {
+            Ok(dots) => dots,
+            Err(failed) => return *failed,
+        };
+        left.sort_unstable();
+        shares.retain(|_, regions| {
+            regions.retain(|region| left.binary_search(region).is_ok());
+            !regions.is_empty()
+        });
         let asked = shares.into_iter().map(|(node, regions)| async move {
             if node == self.view.load().me {
                 self.clear_here(&regions, None).await
@@ -59,7 +70,11 @@ impl Coordinator {
             }
         });
         // Some nodes may have cleared their regions although another failed.
-        let done: Result<Vec<_>, _> = join_all(asked).await.into_iter().collect();
+        let done: Result<Vec<_>, _> = join_all(asked)
+            .await
+            .into_iter()
+            .chain([Ok(fenced)])
+            .collect();
         done.map_or_else(Finished::unknown, |dots| {
             Finished::done(Reply::ok(), dots.concat())
         })
@@ -119,18 +134,12 @@ impl Coordinator {
         let _pinned = self.syncs.pin(&known);
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
+            dots.extend(
+                flush::clear(self, &mut left)
+                    .await
+                    .map_err(|_| SweepError::StepFailed)?,
+            );
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
-            let (fenced, unfenced): (Vec<_>, _) =
-                left.iter().partition(|it| flush::is_fenced(self, **it));
-            match flush::clear(self, &fenced).await? {
-                Some(cleared) => dots.extend(cleared),
-                None if Instant::now() < deadline => {
-                    self.terms.step_back(tried).await;
-                    continue;
-                }
-                None => return Err(SweepError::Rival),
-            }
-            left = unfenced;
             let whole = match self.syncs.claim_and_catch_up(&left).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
                 Err(_) if Instant::now() < deadline => {

@@ -20,15 +20,11 @@ pub enum SweepError {
     ClearUnanswered(NodeId),
     #[error("another node coordinates these keys as well")]
     Rival,
-    /// A region cannot be fenced.
-    #[error("too few owners of {0} are reachable")]
-    NoMajority(Region),
+    #[error("the step that clears the keys has failed")]
+    StepFailed,
     /// A takeover has not ended in time.
     #[error("the outcome of an earlier write is not known yet")]
     Unsettled,
-    /// Too few replicas have a clear.
-    #[error(transparent)]
-    Write(#[from] crate::replication::write::WriteError),
     #[error("{have} of {need} replicas cleared {region} in time")]
     FewCleared {
         have: usize,

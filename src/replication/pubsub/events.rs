@@ -67,6 +67,24 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Deletes the expired keys and fields that a step has met in some regions, and notes their events.
+    pub(in crate::replication) fn reap_met(
+        &self,
+        draft: &mut Draft,
+        noted: &mut Noted,
+        is_meant: impl Fn(Region) -> bool,
+    ) -> Result<(), Fault> {
+        for head in draft.expired_keys(is_meant) {
+            draft.save();
+            draft.reap_all(head)?;
+            if self.notified.classes().any() {
+                noted.events.extend(events::of_reaping(draft));
+            }
+        }
+        noted.expired = draft.outlived();
+        Ok(())
+    }
+
     /// Counts and publishes what a change has to tell of.
     pub(in crate::replication) fn tell_of(&self, noted: Noted) {
         if noted.expired > 0 {

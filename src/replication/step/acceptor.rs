@@ -5,17 +5,18 @@ use std::future::ready;
 use std::sync::Arc;
 
 use futures_util::future::FutureExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 pub use super::calls::deltas_of;
 use super::calls::{self, Pending};
-use super::{participant, resend, takeover, verdict};
+use super::{PAUSE, participant, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::metrics;
 use crate::model::intent::Intent;
+use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
-use crate::replica::Rejection;
+use crate::replica::{Rejection, Replica};
 use crate::replication::Coordinator;
 use crate::storage::Ticket;
 
@@ -54,9 +55,7 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
     match request {
         StepRequest::Accept { intent } => {
             let (began, intent) = (Instant::now(), Arc::new(intent));
-            let terms = intent
-                .parts()
-                .map(|part| (part.region.partition, part.term));
+            let terms = intent.terms();
             let answer = acknowledge(coordinator, replica.intents().accept(intent.clone()), terms);
             answer
                 .inspect(move |_| metrics::REPLICA_DURATION.note(0, began.elapsed()))
@@ -94,6 +93,20 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
             step,
             action,
         } => participant::act(coordinator, (runner, step), action),
+        StepRequest::Deliver {
+            intent,
+            regions,
+            quorum,
+        } => Box::pin(async move {
+            done_if(
+                sloppy::receive(&this, &intent, &regions, quorum)
+                    .await
+                    .is_ok(),
+            )
+        }),
+        StepRequest::Delivered { id } => now(done_if(
+            !id.is_fenced() && replica.intents().remove(&id).is_ok(),
+        )),
         StepRequest::IsRunning { step } => now(done_if(coordinator.steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
             relay(&this, (from, to), request)
@@ -191,6 +204,41 @@ async fn relay(
         return None;
     }
     Some(calls::call(coordinator, to, request).await)
+}
+
+/// Applies committed deltas at their coordinator.
+pub(super) async fn apply(coordinator: &Coordinator, deltas: &[Delta]) -> Result<(), Fault> {
+    let now = coordinator.env.now_ms();
+    deltas
+        .chunks(16)
+        .for_each(|some| coordinator.replica.look_at_deltas(some.iter()));
+    for delta in deltas {
+        while coordinator.scripts.running.holding(delta.region).is_some() {
+            sleep(PAUSE).await;
+        }
+        coordinator.await_keys(delta.region, || delta.keys()).await;
+        coordinator.replica.apply(delta, now, false)?;
+    }
+    Ok(())
+}
+
+/// Leaves out the rows with a patch whose base has been superseded here, as by an unfenced write. No retry could apply it. Its dot
+/// stays unseen, so a sync brings its result if any replica has that.
+pub fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
+    let region = delta.region;
+    let overtaken = delta.large_texts().filter_map(|(row, dot, text)| {
+        let base = text.patch()?.base?;
+        let is_gone = !replica.has(region, dot)
+            && replica.has(region, base)
+            && !replica.cell(region, row).ok()?.holds(base);
+        is_gone.then(|| row.clone())
+    });
+    let overtaken: BTreeSet<_> = overtaken.collect();
+    if !overtaken.is_empty() {
+        delta.rows.retain(|(row, _)| !overtaken.contains(row));
+        // Without rows this would count as a dot to gain.
+        delta.first = None;
+    }
 }
 
 pub(super) fn done_if(is_done: bool) -> StepResponse {

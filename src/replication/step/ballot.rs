@@ -12,10 +12,10 @@ use futures_util::future::{BoxFuture, FutureExt, join_all};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::calls::{self, call};
-use super::{PAUSE, TIMEOUTS, forget, verdict};
+use super::{TIMEOUTS, acceptor, forget, verdict};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region};
 use crate::cluster::ClusterView;
@@ -409,18 +409,7 @@ impl Proposal {
         if self.deltas.is_empty() {
             self.deltas = calls::deltas_of(coordinator, &self.intent).await?;
         }
-        let now = coordinator.env.now_ms();
-        self.deltas
-            .chunks(16)
-            .for_each(|some| coordinator.replica.look_at_deltas(some.iter()));
-        for delta in &self.deltas {
-            while coordinator.scripts.running.holding(delta.region).is_some() {
-                sleep(PAUSE).await;
-            }
-            coordinator.await_keys(delta.region, || delta.keys()).await;
-            coordinator.replica.apply(delta, now, false)?;
-        }
-        Ok(())
+        acceptor::apply(coordinator, &self.deltas).await
     }
 
     /// Waits for more copies than a majority. If the owners do not give them, stand-ins may: then it returns the nodes.

@@ -67,7 +67,7 @@ pub async fn ask(
         tokio::select! {
             biased;
             response = &mut answer => return response,
-            () = sleep(PAUSE * 2) => {}
+            () = sleep((PAUSE * 2).min(coordinator.timeout / 8)) => {}
         }
         if is_overdue(coordinator, deadline) || !coordinator.view.load().reaches(node) {
             return StepResponse::Declined;

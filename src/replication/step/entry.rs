@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! weak quorum ─────────────────────────────────────────────▶ unfenced, once its keys are free
-//! region not fenced here ─▶ wait for the takeover ─▶ no majority: unfenced if it is sloppy, or refused
+//! region not fenced here ─▶ wait for the takeover ─▶ no majority: with stand-ins, or refused
 //! a read of free keys ─────────────────────────────────────▶ at once
 //! all keys fenced here ────────────────────────────────────▶ a round
 //! otherwise ───────────────────────────────────────────────▶ across coordinators
@@ -25,6 +25,7 @@ use crate::base::id::{Db, Region, Term};
 use crate::cluster::ClusterView;
 use crate::commands::CommandError;
 use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
 use crate::metrics;
 use crate::model::intent::KeyId;
@@ -79,29 +80,38 @@ pub fn key_ids(task: &Task) -> KeyIds {
     }
 }
 
-/// Whether a task's quorum need not meet those of all others.
+/// Whether the quorum of a read or a write need not meet those of all others.
 pub(super) fn is_weak(
     coordinator: &Coordinator,
     view: &ClusterView,
     region: Region,
-    task: &Task,
+    quorum: Quorum,
+    is_read: bool,
 ) -> bool {
     let (quorums, owners) = (&coordinator.quorums, view.ring.owner_count(region));
-    match task.spec.in_step() {
-        Handler::Read(_) => {
-            let write = quorums.write_all(task.db, owners).replicas;
-            write <= owners / 2 || quorums.read(task, owners).replicas + write <= owners
-        }
-        _ => quorums.write(task, owners).replicas <= owners / 2,
+    if is_read {
+        let write = quorums.write_all(region.db, owners).replicas;
+        write <= owners / 2
+            || quorums.read_with(region.db, quorum, owners).replicas + write <= owners
+    } else {
+        quorums.write_with(region.db, quorum, owners).replicas <= owners / 2
     }
 }
 
-/// Whether a task may go on unfenced where a region has no majority.
-pub(super) fn may_go_unfenced(coordinator: &Coordinator, region: Region, task: &Task) -> bool {
+/// Whether a read or a write may go on unfenced where a region has no majority.
+pub(super) fn may_go_unfenced(
+    coordinator: &Coordinator,
+    region: Region,
+    quorum: Quorum,
+    is_read: bool,
+) -> bool {
     let view = coordinator.view.load();
+    let is_strict = quorum
+        .strict
+        .unwrap_or(coordinator.quorums.is_strict(region.db));
     !view.has_steps()
-        || is_weak(coordinator, &view, region, task)
-        || !coordinator.is_strict(task) && view.has_stand_ins(region)
+        || is_weak(coordinator, &view, region, quorum, is_read)
+        || !is_strict && view.has_stand_ins(region)
 }
 
 /// The error of a command that has waited for too long. The sender of a forwarded one may send it again.
@@ -140,7 +150,8 @@ pub fn start(
     // A read that has met damage at its coordinator must not depose it.
     let is_detour = is_read && task.hops > MAX_HOPS;
     if !view.has_steps()
-        || !options.any_keys && (is_detour || is_weak(coordinator, view, region, &task))
+        || !options.any_keys
+            && (is_detour || is_weak(coordinator, view, region, task.quorum, is_read))
     {
         return start_unfenced(coordinator, view, region, task, None);
     }
@@ -232,7 +243,7 @@ fn start_locked(
         }
     }
     match coordinator.load.admit(view, &task.args) {
-        Ok(entered) if spans => across::start(coordinator, region, task, entered),
+        Ok(entered) if spans => across::start(coordinator, region, task, Some(entered)),
         Ok(entered) => round::submit(coordinator, view, region, task, keys, entered),
         Err(overloaded) => Started::Done(overloaded),
     }
@@ -263,6 +274,9 @@ fn read_confirmed(
             (true, true)
                 if !asks_for_replicas(&coordinator, &coordinator.view.load(), region, &task) =>
             {
+                start_locked(&coordinator, &coordinator.view.load(), region, task)
+            }
+            (true, false) if !task.quorum.report && coordinator.has_to_reap(region, &task) => {
                 start_locked(&coordinator, &coordinator.view.load(), region, task)
             }
             (true, _) => return finished,
@@ -334,15 +348,25 @@ pub async fn lock(
     if let Some(guard) = coordinator.steps.locks.try_lock(&keys, mode) {
         return Some(guard);
     }
-    metrics::STEP_WAITS.increment();
-    let (turn, granted) = oneshot::channel();
-    round::enqueue(coordinator, Waiter::Turn(keys, mode, turn), false);
+    let granted = queue(coordinator, keys, mode);
     coordinator
         .progress
         .patiently(None, deadline, granted)
         .await
         .ok()?
         .ok()
+}
+
+/// Takes a place in the queue for locks.
+pub(super) fn queue(
+    coordinator: &Arc<Coordinator>,
+    keys: KeyIds,
+    mode: Mode,
+) -> oneshot::Receiver<Guard> {
+    metrics::STEP_WAITS.increment();
+    let (turn, granted) = oneshot::channel();
+    round::enqueue(coordinator, Waiter::Turn(keys, mode, turn), false);
+    granted
 }
 
 /// Locks a key if it is free.
@@ -366,12 +390,17 @@ fn after_takeover(
     };
     let (coordinator, began) = (coordinator.clone(), Instant::now());
     Started::Later(Box::pin(async move {
-        let may_go_on = may_go_unfenced(&coordinator, region, &task);
+        let may_go_on = may_go_unfenced(
+            &coordinator,
+            region,
+            task.quorum,
+            mode_of(&task) == Mode::Shared,
+        );
         let deadline = task.deadline(&coordinator, began);
         let is_here = || matches!(coordinator.onwards(region, &task), Onwards::Here);
         let waited =
             takeover::await_fence(&coordinator, region, (deadline, !may_go_on), is_here).await;
-        drop(entered);
+        let mut entered = task.step_options().any_keys.then_some(entered);
         let is_read =
             matches!(task.spec.in_step(), Handler::Read(_)) && !task.step_options().any_keys;
         let started = match waited {
@@ -379,11 +408,15 @@ fn after_takeover(
             Err(Unfenced::Late) if !may_go_on || task.until_ms.is_some() => {
                 return timed_out(&task, NO_TAKEOVER);
             }
+            Err(_) if may_go_on && entered.is_some() && coordinator.view.load().has_steps() => {
+                across::start(&coordinator, region, task, entered.take())
+            }
             Err(_) if may_go_on || is_read && reads_alone(&coordinator, region, &task) => {
                 start_unfenced(&coordinator, &coordinator.view.load(), region, task, None)
             }
             Err(_) => return no_majority(&coordinator, region, &task),
         };
+        drop(entered);
         coordinator.finish(started).await
     }))
 }

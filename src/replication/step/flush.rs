@@ -1,93 +1,125 @@
-//! `FLUSHDB` and `FLUSHALL`: a coordinator clears all its regions as one step.
+//! `FLUSHDB` and `FLUSHALL` as one step, for which each coordinator locks all its keys.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::ballot::{self, Failure};
-use super::locks::{KeyIds, Mode};
-use super::{entry, takeover};
-use crate::base::id::Region;
+use super::entry::{LOCKED, NO_TAKEOVER};
+use super::runner::{Ended, LockDeadline, Runner};
+use super::{TIMEOUTS, is_overdue};
+use crate::base::id::{NodeId, Region};
 use crate::causality::Dot;
+use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
+use crate::model::Delta;
 use crate::model::intent::Part;
-use crate::replication::Coordinator;
-use crate::replication::multi_key::sweep_error::SweepError;
+use crate::peer::Action;
+use crate::replication::write::WriteError;
+use crate::replication::{Coordinator, Finished};
+
+/// Clears those `regions` whose writes are steps, takes them out, and returns the dots of the clears.
+pub async fn clear(
+    coordinator: &Arc<Coordinator>,
+    regions: &mut Vec<Region>,
+) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
+    // It may need a takeover in every database.
+    let mut deadline = LockDeadline {
+        at: Instant::now() + coordinator.timeout * TIMEOUTS * 3,
+        is_fixed: false,
+    };
+    loop {
+        let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {
+            let view = coordinator.view.load();
+            regions
+                .iter()
+                .partition(|region| is_fenced(coordinator, &view, **region))
+        };
+        if fenced.is_empty() {
+            return Ok(Vec::new());
+        }
+        let why = match try_to_clear(coordinator, fenced, &mut deadline).await {
+            Ok(dots) => {
+                *regions = unfenced;
+                return Ok(dots);
+            }
+            Err(Ended::With(finished)) => return Err(finished),
+            Err(Ended::Contended) => LOCKED,
+            Err(Ended::Aborted) => NO_TAKEOVER,
+        };
+        if is_overdue(coordinator, deadline.at) {
+            return Err(Box::new(Finished::not_done(why)));
+        }
+        coordinator.terms.step_back(4).await;
+    }
+}
 
 /// Whether a region is cleared by a step: its database's writes are, and no stand-ins have to serve it now.
-pub fn is_fenced(coordinator: &Coordinator, region: Region) -> bool {
-    let view = coordinator.view.load();
+fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     let owners = view.ring.owner_count(region);
     let need = coordinator.quorums.write_all(region.db, owners);
     view.has_steps()
+        && view.is_member(view.me)
         && need.replicas > owners / 2
-        && (need.strict
-            || !view.has_stand_ins(region)
-            || takeover::is_possible(coordinator, &view, region))
+        && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))
 }
 
-/// Clears regions, and returns the dots of the clears. `None` if nothing was done, and another try may succeed.
-pub async fn clear(
+async fn try_to_clear(
     coordinator: &Arc<Coordinator>,
-    regions: &[Region],
-) -> Result<Option<Vec<(Region, Dot)>>, SweepError> {
-    let (steps, deadline) = (&coordinator.steps, Instant::now() + coordinator.timeout);
-    if regions.is_empty() {
-        return Ok(Some(Vec::new()));
-    }
-    regions
-        .iter()
-        .for_each(|region| _ = takeover::term_or_begin(coordinator, *region));
+    regions: Vec<Region>,
+    deadline: &mut LockDeadline,
+) -> Result<Vec<(Region, Dot)>, Ended> {
+    let mut runner = Runner::new(coordinator, Quorum::PLAIN);
+    let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
     for region in regions {
-        match takeover::await_fence(coordinator, *region, (deadline, true), || true).await {
-            Ok(_) => {}
-            Err(takeover::Unfenced::NoMajority) if is_fenced(coordinator, *region) => {
-                return Err(SweepError::NoMajority(*region));
-            }
-            Err(_) => return Ok(None),
-        }
+        let view = coordinator.view.load();
+        let node = match view
+            .coordinator(region.partition)
+            .filter(|_| view.reaches_majority(region))
+        {
+            Some(node) => node,
+            None if coordinator.is_view_fresh() => return Err(Ended::Aborted),
+            None => return Err(Ended::with(Finished::not_done(WriteError::NoMajority))),
+        };
+        runner.enlist(node);
+        runner.coordinators.insert(region, node);
+        by_node.entry(node).or_default().push(region);
     }
-    let guard = entry::lock(
-        coordinator,
-        KeyIds::new(),
-        Mode::Everything,
-        Instant::now() + coordinator.timeout,
-    )
-    .await;
-    let term = |region: &Region| {
-        Some((*region, steps.fences.term(*region)?)).filter(|_| !steps.locks.has_doubts_in(*region))
+    let actions = |action: fn(Vec<Region>) -> Action| {
+        by_node
+            .iter()
+            .map(|(node, regions)| (*node, action(regions.clone())))
+            .collect()
     };
-    let (Some(guard), Some(mut terms)) =
-        (guard, regions.iter().map(term).collect::<Option<Vec<_>>>())
-    else {
-        return Ok(None);
-    };
-    terms.sort_unstable();
-    terms.dedup();
-    // A region that is empty here gets no part, so no owner would report a later term.
-    if !takeover::confirm(coordinator, &terms).await {
-        return Ok(None);
-    }
-    let mut deltas = Vec::new();
-    for (region, term) in terms {
-        deltas.extend(
-            coordinator
-                .replica
-                .draft_clear(region)?
-                .map(|(dot, delta)| (Part { region, term, dot }, delta)),
-        );
-    }
-    let dots = deltas
-        .iter()
-        .map(|(part, _)| (part.region, part.dot))
+    // No node is to stand still while another takes its regions over.
+    runner
+        .act(actions(|regions| Action::TakeOver { regions }))
+        .await?;
+    runner
+        .await_locks(actions(|regions| Action::LockAll { regions }), deadline)
+        .await?;
+
+    let counts = runner
+        .rows
+        .regions
+        .keys()
+        .map(|region| (*region, 1))
         .collect();
-    let committed = ballot::commit(coordinator, deltas, Bytes::new(), 1).await;
-    drop(guard);
-    match committed {
-        Ok(ballot) => Ok(ballot.reach(Quorum::PLAIN).await.map(|_| Some(dots))?),
-        Err(Failure::Aborted) => Ok(None),
-        Err(Failure::Fault(fault)) => Err(fault.into()),
-        Err(Failure::Unknown(why)) => Err(why.into()),
+    runner.reserve(&counts, |_| false).await?;
+    let mut deltas = Vec::new();
+    for (region, (term, dots)) in std::mem::take(&mut runner.rows.regions) {
+        let dot = Dot::new(dots.last.actor, dots.last.counter + 1);
+        deltas.push((
+            Part { region, term, dot },
+            Delta {
+                clear: Some(dots.clock),
+                first: Some(dot),
+                ..Delta::new(region)
+            },
+        ));
     }
+    let mut packed = runner.pack(deltas, None)?;
+    runner.prepare(&mut packed).await?;
+    runner.commit(&packed, &[], false).await?;
+    Ok(packed.dots)
 }

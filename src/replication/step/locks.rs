@@ -52,6 +52,8 @@ struct Table {
     everything: (usize, bool),
     /// The last number of a guard or of a pass over the queue.
     last: u64,
+    /// How many [turns](Waiter::Turn) have come.
+    turns: u64,
     has_dispatcher: bool,
 }
 
@@ -103,6 +105,7 @@ impl Locks {
             guards: 0,
             everything: (0, false),
             last: 0,
+            turns: 0,
             has_dispatcher: false,
         };
         Arc::new(Locks {
@@ -152,9 +155,21 @@ impl Locks {
         !has_dispatcher
     }
 
-    /// Gives their keys to all waiters that can have them, and takes out the jobs that `gives_up`.
-    pub fn pass(self: &Arc<Self>, gives_up: impl Fn(&Job) -> bool) -> Pass {
+    /// Gives their keys to all waiters that can have them, and takes out the jobs that `gives_up`. A job that `is_urgent` goes ahead of steps
+    /// across coordinators: they take long, and can wait for longer.
+    pub fn pass(
+        self: &Arc<Self>,
+        is_urgent: impl Fn(&Job) -> bool,
+        gives_up: impl Fn(&Job) -> bool,
+    ) -> Pass {
         self.with(|table| {
+            let goes_first = |waiter: &Waiter| matches!(waiter, Waiter::Job(job) if is_urgent(job));
+            // With all jobs before it, which keeps the order of pipelines.
+            if let Some(last) = table.queue.iter().rposition(goes_first) {
+                table.queue.make_contiguous()[..=last]
+                    .sort_by_key(|waiter| matches!(waiter, Waiter::Turn(..)));
+            }
+
             let (mut pass, mut is_closed) = (Pass::default(), table.everything.1);
             table.last += 1;
             let number = table.last;
@@ -192,6 +207,11 @@ impl Locks {
                 ..pass
             }
         })
+    }
+
+    /// A number that grows while steps across coordinators get their locks.
+    pub fn turns(&self) -> u64 {
+        self.table.lock().turns
     }
 
     /// Keeps all steps from these keys until [`Locks::end_doubt`].
@@ -285,6 +305,7 @@ impl Table {
                 let mut guard = self.guard(locks, mode);
                 self.grant(&mut guard, &keys);
                 self.leave(&keys, mode);
+                self.turns += 1;
                 pass.turns.push((guard, turn));
                 None
             }

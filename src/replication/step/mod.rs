@@ -13,7 +13,9 @@
 //! | [`entry`] | chooses how a command runs at its coordinator |
 //! | [`locks`] | key locks, and the queue that collects commands into rounds |
 //! | [`round`] | runs commands whose keys have one coordinator |
-//! | [`across`], [`remote_rows`], [`participant`] | run a step whose keys have several |
+//! | [`across`], [`remote_rows`] | evaluate a step whose keys have several |
+//! | [`runner`], [`participant`] | commit it in two phases |
+//! | [`sloppy`] | keeps it whole where stand-ins replace the owners |
 //! | [`flush`] | `FLUSHDB` as a step |
 //! | [`ballot`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
 //! | [`takeover`] | a new coordinator decides what its predecessors have left open |
@@ -21,8 +23,8 @@
 //! | [`resend`] | a forwarded command is done once, even if its coordinator dies |
 //! | [`calls`] | sends the requests of all these |
 //!
-//! Weak quorums, sloppy writes without a majority of owners, and clusters with a node of 0.2.0 take the unfenced
-//! [write path](super::write) instead.
+//! Single commands of one region with a weak quorum or through stand-ins, and clusters with a node of 0.2.0, take the
+//! unfenced [write path](super::write) instead.
 
 pub mod acceptor;
 mod across;
@@ -35,6 +37,8 @@ mod participant;
 mod remote_rows;
 pub(super) mod resend;
 mod round;
+mod runner;
+pub mod sloppy;
 pub mod takeover;
 pub mod verdict;
 
@@ -62,7 +66,7 @@ pub struct StepTables {
     ballots: ballot::Ballots,
     replies: resend::RecentReplies,
     participants: participant::Participants,
-    running: across::Running,
+    running: runner::Running,
     /// Begins at random, so that no other node or life has the same.
     last_number: AtomicU64,
     known_scripts: round::KnownScripts,

@@ -1,4 +1,4 @@
-//! A coordinator's share of a step that [another one runs](super::across): it locks and reads its keys, issues their dots, and
+//! A coordinator's share of a step that [another one runs](super::runner): it locks and reads its keys, issues their dots, and
 //! replicates their intents. Each step has a task here, which takes the runner's actions in order.
 //!
 //! If the runner is gone, a participant that has not prepared releases its locks, and one that has finds the outcome itself.
@@ -7,24 +7,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::FutureExt;
+use futures_util::future::{FutureExt, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::acceptor::{done_if, now};
 use super::ballot::{self, Ballot, Failure};
 use super::calls::{Pending, ask};
 use super::locks::{Guard, KeyIds, Mode};
-use super::{entry, remote_rows, takeover};
+use super::takeover::{self, Unfenced};
+use super::{entry, remote_rows, sloppy};
 use crate::base::id::{Db, NodeId, Region, Term};
-use crate::causality::Dot;
+use crate::causality::{Dot, KeySummary};
 use crate::commands::CommandError;
 use crate::commands::core::session::Quorum;
 use crate::model::intent::{Intent, KeyId, Part};
-use crate::model::{KeySet, RowKey};
+use crate::model::{Fault, KeySet, RowKey, RowSource};
 use crate::peer::{Action, Found, Query, StepRequest, StepResponse};
-use crate::replica::Intake;
+use crate::replica::{Intake, Pinned};
+use crate::replication::vetted::Vetted;
+use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished};
 
 /// A runner, and its number for a step.
@@ -41,21 +44,37 @@ struct Participant {
     /// Dropped before the locks: it may have to give up its fences first.
     ballot: Option<Ballot>,
     guard: Option<Guard>,
-    /// The term under which each region was first read.
+    /// Its place in the queue, which it keeps between the runner's requests.
+    place: Option<oneshot::Receiver<Guard>>,
+    mode: Mode,
+    quorum: Quorum,
+    /// The term under which each region was first read; [`Term::NONE`] if it has no majority.
     terms: BTreeMap<Region, Term>,
+    /// The digests of the collections that were read, by head row.
+    digests: BTreeMap<Bytes, u128>,
+    /// The parts that it has reserved in regions without a majority.
+    sloppy: Vec<Part>,
+    /// Keeps the rows of those regions that this node does not own.
+    pinned: Vec<Pinned>,
 }
 
 /// Passes an action to the task of its step. The runner waits for each answer, which bounds the channel.
 pub(super) fn act(coordinator: &Arc<Coordinator>, id: StepId, action: Action) -> Pending {
     let mut all = coordinator.steps.participants.0.lock();
-    if matches!(action, Action::Lock { .. }) && !all.contains_key(&id) {
+    if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id) {
         let (sender, orders) = mpsc::unbounded_channel();
         all.insert(id, sender);
         let participant = Participant {
             coordinator: coordinator.clone(),
             ballot: None,
             guard: None,
+            place: None,
+            mode: Mode::Everything,
+            quorum: Quorum::PLAIN,
             terms: BTreeMap::new(),
+            digests: BTreeMap::new(),
+            sloppy: Vec::new(),
+            pinned: Vec::new(),
         };
         coordinator.env.spawn(Box::pin(participant.run(id, orders)));
     }
@@ -80,8 +99,11 @@ impl Participant {
                 .take(action)
                 .await
                 .unwrap_or_else(|error| failed(error.into()));
-            let goes_on =
-                !is_last && matches!(response, StepResponse::Done | StepResponse::Read { .. });
+            let goes_on = !is_last
+                && matches!(
+                    response,
+                    StepResponse::Done | StepResponse::Read { .. } | StepResponse::Queued
+                );
             drop(answer.send(response));
             if !goes_on {
                 break;
@@ -93,6 +115,7 @@ impl Participant {
         {
             ballot.conclude(committed).await;
         }
+        self.unlock();
     }
 
     async fn take(&mut self, action: Action) -> Result<StepResponse, CommandError> {
@@ -100,22 +123,22 @@ impl Participant {
             Action::Lock {
                 waits,
                 shared,
+                quorum,
                 queries,
             } => {
-                self.read(
-                    &queries,
-                    Some((
-                        if shared {
-                            Mode::Shared
-                        } else {
-                            Mode::Exclusive
-                        },
-                        waits,
-                    )),
-                )
-                .await
+                (self.mode, self.quorum) = (
+                    if shared {
+                        Mode::Shared
+                    } else {
+                        Mode::Exclusive
+                    },
+                    quorum,
+                );
+                self.read(&queries, waits).await
             }
-            Action::Read { queries } => self.read(&queries, None).await,
+            Action::Read { queries } => self.read(&queries, false).await,
+            Action::TakeOver { regions } => self.take_over(regions).await,
+            Action::LockAll { regions } => self.lock_all(regions).await,
             Action::Reserve { counts, grows } => {
                 self.reserve(BTreeMap::from_iter(counts), grows).await
             }
@@ -130,18 +153,128 @@ impl Participant {
         }
     }
 
-    /// Locks the keys of queries and answers them. The `first` locks have a mode, and may be waited for.
-    async fn read(
+    /// Notes the terms of regions, which it takes over if need be. Returns whether they are those that it has noted before.
+    async fn enter(
         &mut self,
-        queries: &[Query],
-        first: Option<(Mode, bool)>,
-    ) -> Result<StepResponse, CommandError> {
-        let (coordinator, replica) = (&self.coordinator, &self.coordinator.replica);
-        let is_known =
-            |key: &KeyId| key.0 != Db::OWN && replica.knows(key.region(replica.partitions()));
+        regions: &BTreeSet<Region>,
+        deadline: Instant,
+    ) -> Result<bool, CommandError> {
+        let (coordinator, is_read) = (&self.coordinator, self.mode == Mode::Shared);
+        if regions
+            .iter()
+            .any(|region| region.db == Db::OWN || !coordinator.replica.knows(*region))
+        {
+            return Ok(false);
+        }
+        regions
+            .iter()
+            .for_each(|region| _ = takeover::term_or_begin(coordinator, *region));
+        for &region in regions {
+            coordinator.scripts.running.wait_for(region).await?;
+            let term = match takeover::await_own_fence(coordinator, region, deadline).await {
+                Ok(term) => term,
+                Err(Unfenced::NoMajority)
+                    if self.mode != Mode::Everything
+                        && entry::may_go_unfenced(coordinator, region, self.quorum, is_read) =>
+                {
+                    self.pinned.extend(coordinator.syncs.pin(&[region]));
+                    Term::NONE
+                }
+                Err(_) => return Ok(false),
+            };
+            if *self.terms.entry(region).or_insert(term) != term {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Locks keys, or returns why not. Only its first ones may be waited for, `until` a deadline.
+    async fn lock(&mut self, keys: &KeyIds, until: Option<Instant>) -> Option<StepResponse> {
+        let (coordinator, locks) = (&self.coordinator, &self.coordinator.steps.locks);
+        if let Some(guard) = &mut self.guard {
+            return (!guard.extend(keys)).then_some(StepResponse::Contended);
+        }
+        if self.place.is_none() {
+            self.guard = locks.try_lock(keys, self.mode);
+        }
+        if let Some(deadline) = until.filter(|_| self.guard.is_none()) {
+            let turns = locks.turns();
+            let place = self
+                .place
+                .get_or_insert_with(|| entry::queue(coordinator, keys.clone(), self.mode));
+            match timeout_at(deadline, place).await {
+                Ok(granted) => self.guard = granted.ok(),
+                // The step may hold keys at other nodes, so it does not wait for an outcome that cannot be found.
+                Err(_)
+                    if locks.turns() > turns && !self.has_doubts()
+                        || coordinator.progress.later(None).is_some() =>
+                {
+                    return Some(StepResponse::Queued);
+                }
+                Err(_) => {}
+            }
+        }
+        self.guard.is_none().then_some(StepResponse::Contended)
+    }
+
+    fn has_doubts(&self) -> bool {
+        self.terms
+            .keys()
+            .any(|region| self.coordinator.steps.locks.has_doubts_in(*region))
+    }
+
+    /// A sloppy part that has not arrived may still do so, and extend a counter's share. See rule 3 (counters).
+    fn unlock(&mut self) {
+        let replica = &self.coordinator.replica;
+        for part in self
+            .sloppy
+            .drain(..)
+            .filter(|part| !replica.has(part.region, part.dot))
+        {
+            replica.close_shares(part.region);
+        }
+        drop(self.ballot.take());
+        self.guard = None;
+    }
+
+    async fn take_over(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
+        let has_all = self
+            .enter(
+                &regions.into_iter().collect(),
+                Instant::now() + self.coordinator.timeout,
+            )
+            .await?;
+        // The takeover of one database may have replaced the term of another.
+        self.terms.clear();
+        Ok(done_if(has_all))
+    }
+
+    async fn lock_all(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
+        let (mut regions, deadline) = (
+            BTreeSet::from_iter(regions),
+            Instant::now() + self.coordinator.timeout,
+        );
+        if !self.enter(&regions, deadline).await? {
+            return Ok(StepResponse::Declined);
+        }
+        if let Some(refusal) = self.lock(&KeyIds::new(), Some(deadline)).await {
+            return Ok(refusal);
+        }
+        if self.has_doubts() {
+            return Ok(StepResponse::Contended);
+        }
+        regions.retain(|region| !self.coordinator.replica.clock(*region).is_empty());
+        Ok(self.response(&regions, Vec::new())?)
+    }
+
+    /// Locks the keys of queries and answers them.
+    async fn read(&mut self, queries: &[Query], waits: bool) -> Result<StepResponse, CommandError> {
+        let coordinator = self.coordinator.clone();
+        let (replica, deadline) = (&coordinator.replica, Instant::now() + coordinator.timeout);
         let Some(keys) = queries
             .iter()
-            .map(|it| KeyId::of_row(it.row()).filter(is_known))
+            .map(|it| KeyId::of_row(it.row()))
             .collect::<Option<KeyIds>>()
         else {
             return Ok(StepResponse::Declined);
@@ -150,59 +283,116 @@ impl Participant {
             .iter()
             .map(|key| key.region(replica.partitions()))
             .collect();
-        let deadline = Instant::now() + coordinator.timeout;
-        for region in &regions {
-            coordinator.scripts.running.wait_for(*region).await?;
-            match takeover::await_own_fence(coordinator, *region, deadline).await {
-                Ok(term) if *self.terms.entry(*region).or_insert(term) == term => {}
-                _ => return Ok(StepResponse::Declined),
-            }
+        if !self.enter(&regions, deadline).await? {
+            return Ok(StepResponse::Declined);
         }
-        match first {
-            Some((mode, true)) => {
-                self.guard = entry::lock(coordinator, keys.clone(), mode, deadline).await
-            }
-            Some((mode, false)) => self.guard = coordinator.steps.locks.try_lock(&keys, mode),
-            None => drop(self.guard.take_if(|guard| !guard.extend(&keys))),
+        if let Some(refusal) = self.lock(&keys, waits.then_some(deadline)).await {
+            return Ok(refusal);
         }
-        if self.guard.is_none() {
-            return Ok(StepResponse::Contended);
-        }
+        let vetted = match self.hear(queries).await {
+            Ok(vetted) => vetted,
+            Err(_) if coordinator.is_view_fresh() => return Ok(StepResponse::Declined),
+            Err(why) => return Ok(failed(Finished::not_done(why))),
+        };
+
         if queries.len() >= crate::replication::MANY_ARGUMENTS {
             coordinator.env.step_aside();
         }
         let (mut found, now) = (Vec::new(), coordinator.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
+            let (region, head) = (
+                key.region(replica.partitions()),
+                RowKey::head_of(query.row()).unwrap_or_default(),
+            );
             coordinator
-                .await_keys(key.region(replica.partitions()), || {
-                    KeySet::from_iter([key.1])
-                })
+                .await_keys(region, || KeySet::from_iter([key.1]))
                 .await;
-            replica.read_rows(key, |rows| remote_rows::answer(rows, query, &mut found))?;
-            if let Query::Row { row } = query
-                && RowKey::is_head(row)
+            let cell = replica.read_rows(key, |rows| {
+                remote_rows::answer(rows, query, &mut found)?;
+                rows.head(&head)
+            })?;
+            // Hints and syncs change rows without a lock. See also rule 12 (late versions).
+            let digest = cell.summary().map_or(0, KeySummary::digest);
+            let is_late = |it: &Vetted| {
+                it.unsure_of(&cell)
+                    .chain(it.asked_too_early(replica.arrivals()))
+                    .next()
+                    .is_some()
+            };
+            if *self.digests.entry(head.clone()).or_insert(digest) != digest
+                || vetted.get(&region).is_some_and(is_late)
             {
-                let offset = coordinator.watched.digest_offset(row);
+                return Ok(StepResponse::Declined);
+            }
+            if matches!(query, Query::Row { row } if *row == head) {
+                let offset = coordinator.watched.digest_offset(&head);
                 found.extend((offset != 0).then(|| Found::DigestOffset {
-                    head: row.clone(),
+                    head: head.clone(),
                     offset,
                 }));
-                RowKey::decode(row.clone())
+                RowKey::decode(head)
                     .iter()
                     .for_each(|it| replica.access_stats().note(it.db, &it.key, now));
             }
         }
+        let reapable = regions
+            .iter()
+            .filter(|region| !vetted.contains_key(region) && coordinator.decides_expiry(**region));
+        found.extend(reapable.map(|&region| Found::Reapable { region }));
+        Ok(self.response(&regions, found)?)
+    }
+
+    /// Asks other replicas about the keys of queries in regions that have no majority.
+    fn hear(
+        &self,
+        queries: &[Query],
+    ) -> impl Future<Output = Result<BTreeMap<Region, Vetted>, WriteError>> {
+        let (coordinator, quorum, writes) =
+            (&self.coordinator, self.quorum, self.mode != Mode::Shared);
+        let mut heads = BTreeMap::<Region, BTreeSet<Bytes>>::new();
+        for row in queries.iter().map(Query::row) {
+            if let Some(region) = RowKey::region_of(row, coordinator.replica.partitions())
+                && self.terms.get(&region) == Some(&Term::NONE)
+            {
+                heads
+                    .entry(region)
+                    .or_default()
+                    .extend(RowKey::head_of(row));
+            }
+        }
+        let hearing = heads.into_iter().map(move |(region, heads)| async move {
+            Ok((
+                region,
+                sloppy::hear(
+                    coordinator,
+                    (region, &Vec::from_iter(heads)),
+                    quorum,
+                    writes,
+                )
+                .await?,
+            ))
+        });
+        try_join_all(hearing).map(|heard| heard.map(BTreeMap::from_iter))
+    }
+
+    /// What was `found`, with the terms and dots of these regions.
+    fn response(
+        &self,
+        regions: &BTreeSet<Region>,
+        found: Vec<Found>,
+    ) -> Result<StepResponse, Fault> {
         let terms = self
             .terms
             .iter()
             .filter(|(region, _)| regions.contains(region));
         let regions = terms.map(|(region, term)| {
-            replica
-                .reserve_dots(*region, 0)
-                .map(|dots| (*region, (*term, dots)))
+            Ok((
+                *region,
+                (*term, self.coordinator.replica.reserve_dots(*region, 0)?),
+            ))
         });
         Ok(StepResponse::Read {
-            regions: regions.collect::<Result<_, _>>()?,
+            regions: regions.collect::<Result<_, Fault>>()?,
             found,
         })
     }
@@ -214,11 +404,12 @@ impl Participant {
         grows: bool,
     ) -> Result<StepResponse, CommandError> {
         let (coordinator, replica) = (&self.coordinator, &self.coordinator.replica);
-        let is_fenced = |(region, term): (&Region, &Term)| {
-            coordinator.steps.fences.term(*region) == Some(*term)
+        let is_held = |(region, term): (&Region, &Term)| match *term {
+            Term::NONE => coordinator.may_give_dots(),
+            term => coordinator.steps.fences.term(*region) == Some(term),
         };
         if !self.confirm(|region| !counts.contains_key(region)).await
-            || !self.terms.iter().all(is_fenced)
+            || !self.terms.iter().all(is_held)
         {
             return Ok(StepResponse::Declined);
         }
@@ -240,6 +431,7 @@ impl Participant {
                 regions.push((region, (term, dots)));
             }
         }
+        (parts, self.sloppy) = parts.into_iter().partition(Part::is_fenced);
         self.ballot = Some(Ballot::open(coordinator, parts));
         Ok(StepResponse::Read {
             regions,
@@ -275,9 +467,13 @@ impl Participant {
             return StepResponse::Declined;
         };
         ballot.conclude(true).await;
-        self.guard = None;
+        self.unlock();
         let reached = ballot.reach(quorum).await;
         self.coordinator.waiters.serve_heads(fed, blocking).await;
+        if self.mode == Mode::Everything {
+            // A client that waits in a group that is gone is told so.
+            self.coordinator.waiters.mend_queues().await;
+        }
         reached.map_or_else(|why| failed(ballot::unknown(&why)), |_| StepResponse::Done)
     }
 
@@ -286,7 +482,7 @@ impl Participant {
         let terms: Vec<_> = self
             .terms
             .iter()
-            .filter(|it| is_meant(it.0))
+            .filter(|it| *it.1 != Term::NONE && is_meant(it.0))
             .map(|it| (*it.0, *it.1))
             .collect();
         async move { takeover::confirm(coordinator, &terms).await }

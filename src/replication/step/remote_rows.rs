@@ -56,6 +56,8 @@ pub(super) struct RemoteRows {
     pages: BTreeMap<u64, (Bytes, Vec<(usize, Bytes)>)>,
     pub digest_offsets: BTreeMap<Bytes, u128>,
     pub regions: BTreeMap<Region, (Term, DotSource)>,
+    /// The regions in which the step deletes the expired keys that it meets.
+    pub reapable: BTreeSet<Region>,
     pub bytes: usize,
     /// What the last evaluation has missed.
     pub missing: BTreeSet<Query>,
@@ -77,6 +79,7 @@ impl RemoteRows {
             pages: BTreeMap::new(),
             digest_offsets: BTreeMap::new(),
             regions: BTreeMap::new(),
+            reapable: BTreeSet::new(),
             bytes: 0,
             missing: BTreeSet::new(),
             guesses: 0,
@@ -131,6 +134,7 @@ impl RemoteRows {
                 self.known.insert(from, to);
             }
             Found::DigestOffset { head, offset } => drop(self.digest_offsets.insert(head, offset)),
+            Found::Reapable { region } => drop(self.reapable.insert(region)),
             Found::Rank { row, rank } => drop(self.ranks.insert(row, rank)),
             Found::AtRank { row, rank, found } => drop(self.at_ranks.insert((row, rank), found)),
             Found::Pages { id, start, bytes } => {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep};
 
 use super::calls::ask;
-use super::{PAUSE, TIMEOUTS, entry, is_overdue, verdict};
+use super::{PAUSE, TIMEOUTS, across, entry, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
 use crate::base::wire::Wire;
@@ -127,10 +127,20 @@ pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepRespon
 
 /// Forwards a client's command, and sends it again for as long as it is certain not to have been done.
 pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut Task) -> Finished {
-    let deadline = task.deadline(coordinator, Instant::now());
-    let mut is_fenced = true;
+    let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     for tried in 0u32.. {
+        if task.step_options().any_keys && runs_here(coordinator, region, task, was_late) {
+            task.step_mut().options.attempt = None;
+            return Box::pin(coordinator.finish(across::start(
+                coordinator,
+                region,
+                task.clone(),
+                None,
+            )))
+            .await;
+        }
         let (view, sent) = (coordinator.view.load_full(), Instant::now());
+        let began = *began.get_or_insert(sent);
         let attempt =
             (is_fenced && can_be_recalled(coordinator, &view, region, task)).then(|| Attempt {
                 number: coordinator.steps.next_number(),
@@ -145,13 +155,16 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
                 is_fenced =
                     Box::pin(agree_on_term(coordinator, region, attempt, finished.reply)).await;
             }
-            (CommandOutcome::NotDone(Obstacle::TooLate), _) => {}
+            (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
             (CommandOutcome::Unknown(Uncertainty::Silent), Some(attempt)) => {
                 match Box::pin(recall(coordinator, &view, region, attempt, sent)).await {
                     Some(Some((part, reply))) => {
                         return Finished::done(reply, Some((part.region, part.dot)));
                     }
-                    Some(None) => metrics::RESENT_COMMANDS.increment(),
+                    Some(None) => {
+                        metrics::RESENT_COMMANDS.increment();
+                        was_late |= sent.elapsed() > coordinator.timeout * 2;
+                    }
                     None => {
                         metrics::UNKNOWN_OUTCOMES.increment();
                         return finished;
@@ -161,13 +174,26 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
             _ => return finished,
         }
         if let Some(tried) = tried.checked_sub(2) {
-            if is_overdue(coordinator, deadline) {
+            if is_overdue(coordinator, task.deadline(coordinator, began)) {
                 break;
             }
             Box::pin(coordinator.terms.step_back(tried)).await;
         }
     }
     Finished::not_done("the coordinator of these keys could not run the command in time")
+}
+
+/// Whether this node is to be the runner of a step whose first key another node coordinates. That saves a hop if it takes part
+/// anyway. And a step that `was_late` at the other node can wait here for as long as its queue moves.
+fn runs_here(coordinator: &Coordinator, home: Region, task: &Task, was_late: bool) -> bool {
+    let view = coordinator.view.load();
+    let is_own = |(db, key): &(_, &Bytes)| {
+        view.coordinator(coordinator.region_of(*db, key).partition) == Some(view.me)
+    };
+    let is_apart = |partition| view.coordinator(partition) != view.coordinator(home.partition);
+    view.is_member(view.me)
+        && (entry::named_keys(task).iter().any(is_own)
+            || was_late && view.ring.partitions().iter().any(is_apart))
 }
 
 /// Whether a command writes, and its having committed is all that its reply promises.
@@ -182,7 +208,7 @@ fn can_be_recalled(
         && view.has_steps()
         && view.is_member(view.me)
         && !task.quorum.report
-        && !entry::is_weak(coordinator, view, region, task)
+        && !entry::is_weak(coordinator, view, region, task.quorum, false)
         && !coordinator
             .quorums
             .write(task, owners)

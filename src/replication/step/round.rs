@@ -204,7 +204,8 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
             now > job.began + PAUSE
                 && is_overdue(&coordinator, job.task.deadline(&coordinator, job.began))
         };
-        let pass = locks.pass(|job| is_late(job) || busy(job).is_some());
+        let is_urgent = |job: &Job| now > job.began + coordinator.timeout / 4;
+        let pass = locks.pass(is_urgent, |job| is_late(job) || busy(job).is_some());
         for (guard, turn) in pass.turns {
             drop(turn.send(guard));
         }
@@ -264,6 +265,7 @@ pub(super) fn read_at_once(
     let answer = coordinator.replica.view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| read(&task.call(), rows))
+            .filter(|_| !rows.has_met_expired())
             .transpose()
     });
     let answer = answer.transpose()?;
@@ -272,16 +274,17 @@ pub(super) fn read_at_once(
     Some(finished_with(task, answer))
 }
 
-/// Runs a task over a draft, whether it reads or writes.
+/// Runs a task over a draft, whether it reads or writes. The inner error is its reply, and the outer one drops the draft.
 pub(super) fn perform(
     coordinator: &Coordinator,
     task: &Task,
     draft: &mut Draft,
     noted: &mut Noted,
     digest_offset: &dyn Fn(&Bytes) -> u128,
-) -> Answer {
+) -> Result<Answer, CommandError> {
     let call = task.call();
-    match task.spec.in_step() {
+    draft.save();
+    let answer = match task.spec.in_step() {
         Handler::Read(_) if transaction::sees(task.spec) => {
             draft.read(|view| coordinator.see(&call, view))
         }
@@ -292,6 +295,16 @@ pub(super) fn perform(
             })
         }),
         _ => Err(Obstacle::OtherRegion.into()),
+    };
+    match answer {
+        Err(error)
+            if script::is(task.spec)
+                || transaction::is(task.spec)
+                || matches!(error, CommandError::Fault(_)) =>
+        {
+            Err(error)
+        }
+        answer => Ok(answer.inspect_err(|_| draft.go_back())),
     }
 }
 
@@ -333,7 +346,7 @@ impl Job {
             .is_none_or(|attempt| attempt.term == term)
     }
 
-    /// Runs it over a round's draft. The inner error is its reply, and the outer one drops the draft.
+    /// Runs it over a round's draft: see [`perform`].
     fn perform(
         &self,
         coordinator: &Coordinator,
@@ -343,19 +356,9 @@ impl Job {
         if let Err(late) = coordinator.check_time(&self.task) {
             return Ok(Err(late));
         }
-        draft.save();
-        match perform(coordinator, &self.task, draft, noted, &|head| {
+        perform(coordinator, &self.task, draft, noted, &|head| {
             coordinator.watched.digest_offset(head)
-        }) {
-            Err(error)
-                if self.has_script
-                    || transaction::is(self.task.spec)
-                    || matches!(error, CommandError::Fault(_)) =>
-            {
-                Err(error)
-            }
-            answer => Ok(answer.inspect_err(|_| draft.go_back())),
-        }
+        })
     }
 }
 
@@ -514,7 +517,9 @@ impl Round {
             if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
                 return Err(Dropped::Contended);
             }
-            noted[0].expired = draft.outlived();
+            coordinator.reap_met(draft, &mut noted[0], |region| {
+                coordinator.decides_expiry(region)
+            })?;
             Ok(Evaluated {
                 answers,
                 terms,

@@ -125,7 +125,7 @@ impl Fences {
 }
 
 /// Whether this node could take a region over now.
-pub(super) fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
+fn is_possible(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
     region.db != Db::OWN
         && view.owns_region(region)
         && view.counts(view.me)
@@ -333,6 +333,8 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
     let claims = coordinator.terms.claim_after(&spent).await;
     claims.first()?;
     metrics::TAKEOVERS.increment();
+    // This node may have missed a cut.
+    coordinator.lost_copies.doubt();
     let terms = gather_from_majority(coordinator, &view, wanted, claims).await;
     let (decided, intents) = decide(coordinator, terms).await;
     decided.first()?;

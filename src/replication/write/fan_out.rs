@@ -209,7 +209,7 @@ impl Coordinator {
             stand_ins_look: false,
             exact: false,
         };
-        let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
+        let mut fan_out = self.replicate_to_slots(&replica_slots, delta, under, false);
         fan_out.commit_here(
             self.replica_slot_here(&replica_slots),
             self.replica.committer().last(),

@@ -11,6 +11,8 @@ use crate::replication::quorum::ZoneCount;
 pub enum WriteError {
     #[error("too few owners of one of its keys are reachable")]
     NoMajority,
+    #[error("too few replicas have confirmed it")]
+    Unconfirmed,
     #[error("no owner of this key is reachable, and only owners count")]
     NoOwner,
     #[error("{have} of {need} replicas reachable")]

@@ -113,6 +113,43 @@ fn a_file_has_no_write_without_those_acknowledged_before_it() {
 
 #[test]
 #[ignore = "needs redis-server"]
+fn a_file_has_only_whole_steps() {
+    let (cluster, dir) = (Cluster::of(5, PATIENT), tempfile::tempdir().unwrap());
+    let keys = |client: usize, value: &str| {
+        String::from_iter((0..64).map(|n| format!(" {client}:{n}{value}")))
+    };
+    let port = cluster.nodes[0].port;
+    let exports = thread::spawn(move || {
+        let values = |_| {
+            let file = dir.path().join("cut.rdb");
+            summary(&export(port, &file, &[]));
+            let redis = Redis::load(&file);
+            let mut wire = redis.wire();
+            [0, 1, 2].map(|client| {
+                Vec::from_iter((0..64).map(|n| wire.say(&format!("INCRBY {client}:{n} 0")).int()))
+            })
+        };
+        Vec::from_iter((0..4).flat_map(values))
+    });
+    thread::scope(|scope| {
+        for client in 0..3 {
+            let (mut wire, exports) = (cluster.nodes[client].wire(), &exports);
+            scope.spawn(move || {
+                for round in (1..).take_while(|_| !exports.is_finished()) {
+                    wire.say(&format!("MSET{}", keys(client, &format!(" {round}"))));
+                }
+            });
+        }
+    });
+    let found = exports.join().unwrap();
+    assert!(found[0] < found[9], "the clients wrote meanwhile");
+    for values in found {
+        assert!(values.iter().all(|it| *it == values[0]), "{values:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server"]
 fn redis_cli_gets_all_keys_in_standalone_mode_and_those_of_a_node_on_the_other() {
     let modes: [u16; 2] = free_ports();
     let cluster = Cluster::placed(2, PATIENT, |node| {

@@ -1,0 +1,34 @@
+//! Deleting the expired keys and fields that a draft has met. See rule 10 (expiry).
+
+use bytes::Bytes;
+
+use super::Draft;
+use crate::base::id::Region;
+use crate::model::look::has_expired_part;
+use crate::model::{Fault, RowKey};
+
+impl Draft<'_> {
+    /// The head rows of the keys that it has used, and of which something has expired.
+    pub fn expired_keys(&self, is_meant: impl Fn(Region) -> bool) -> Vec<Bytes> {
+        let expired = self.rows.iter().filter(|row| {
+            has_expired_part(&row.before, self.now())
+                && RowKey::is_head(&row.key)
+                && has_expired_part(&row.current(), self.now())
+                && RowKey::region_of(&row.key, self.context.partitions).is_some_and(&is_meant)
+        });
+        expired.map(|row| row.key.clone()).collect()
+    }
+
+    /// Removes all that has expired of one of those keys.
+    pub fn reap_all(&mut self, head: Bytes) -> Result<(), Fault> {
+        let RowKey { db, key, .. } =
+            RowKey::decode(head).map_err(|error| Fault::Store(error.to_string()))?;
+        self.in_database(db, |draft| {
+            if draft.row(&key)?.more {
+                draft.reap_collections(&key, &|_| true, u64::MAX).map(drop)
+            } else {
+                draft.reap(&key, |_| true).map(drop)
+            }
+        })
+    }
+}

@@ -1,0 +1,359 @@
+//! The runner's side of two-phase commit: it has [participants](super::participant) lock and read keys, reserve dots, prepare
+//! and commit.
+//!
+//! A runner that waits for locks does so node by node in ascending order, so steps cannot deadlock. A step has committed as soon as
+//! all participants have prepared, whatever becomes of the runner.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::calls::{ask, call};
+use super::remote_rows::RemoteRows;
+use super::sloppy::SloppyParts;
+use super::{TIMEOUTS, ballot, is_overdue, verdict};
+use crate::base::id::{NodeId, Region};
+use crate::causality::Dot;
+use crate::commands::CommandError;
+use crate::commands::core::outcome::CommandOutcome;
+use crate::commands::core::session::Quorum;
+use crate::model::intent::{DotSource, Part};
+use crate::model::{Delta, RowKey};
+use crate::peer::{Action, StepRequest, StepResponse};
+use crate::replication::trace::{self, Step};
+use crate::replication::write::WriteError;
+use crate::replication::{Coordinator, Finished};
+
+/// The numbers of the steps that this node runs.
+#[derive(Default)]
+pub(super) struct Running(Mutex<BTreeSet<u64>>);
+
+impl Running {
+    pub fn has(&self, step: u64) -> bool {
+        self.0.lock().contains(&step)
+    }
+}
+
+/// One try at a step. When it is dropped, the participants release their locks.
+pub(super) struct Runner<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    quorum: Quorum,
+    pub number: u64,
+    /// What the participants have read.
+    pub rows: RemoteRows,
+    /// The participant for each region.
+    pub coordinators: BTreeMap<Region, NodeId>,
+    participants: BTreeSet<NodeId>,
+}
+
+/// When a step stops waiting for its locks.
+pub(super) struct LockDeadline {
+    pub at: Instant,
+    /// Another node waits for the step until then. Otherwise it is put off for as long as the step's queue moves.
+    pub is_fixed: bool,
+}
+
+/// Actions, each with its participant.
+pub(super) type Actions = Vec<(NodeId, Action)>;
+
+/// Why a try has ended early.
+pub(super) enum Ended {
+    /// Another step holds a key.
+    Contended,
+    /// A participant has failed or lost its term. Nothing was done.
+    Aborted,
+    /// The step has this result.
+    With(Box<Finished>),
+}
+
+impl<E: Into<CommandError>> From<E> for Ended {
+    fn from(error: E) -> Ended {
+        Ended::with(error.into().into())
+    }
+}
+
+impl Ended {
+    pub fn with(finished: Finished) -> Ended {
+        Ended::With(Box::new(finished))
+    }
+}
+
+/// The deltas of a step as intents.
+pub(super) struct Packed {
+    /// The last dot in each region.
+    pub dots: Vec<(Region, Dot)>,
+    /// The parts that decide whether it commits.
+    fenced: Vec<Part>,
+    prepares: Actions,
+    sloppy: Option<SloppyParts>,
+}
+
+impl<'a> Runner<'a> {
+    pub fn new(coordinator: &'a Arc<Coordinator>, quorum: Quorum) -> Runner<'a> {
+        let number = coordinator.steps.next_number();
+        coordinator.steps.running.0.lock().insert(number);
+        Runner {
+            coordinator,
+            quorum,
+            number,
+            rows: RemoteRows::new(coordinator.replica.clone()),
+            coordinators: BTreeMap::new(),
+            participants: BTreeSet::new(),
+        }
+    }
+
+    /// Makes a node a participant. Returns whether it is a new one.
+    pub fn enlist(&mut self, node: NodeId) -> bool {
+        let is_new = self.participants.insert(node);
+        if is_new {
+            trace::note(Step::Participant(node));
+        }
+        is_new
+    }
+
+    /// Sends actions side by side, and takes in what they have read.
+    pub async fn act(&mut self, actions: Actions) -> Result<(), Ended> {
+        let reserves = matches!(actions.first(), Some((_, Action::Reserve { .. })));
+        let requests: Vec<_> = actions
+            .into_iter()
+            .map(|(node, action)| self.ask(node, action, None))
+            .collect();
+        join_all(requests)
+            .await
+            .into_iter()
+            .try_for_each(|response| self.take_in(response, reserves))
+    }
+
+    /// Sends actions that wait for locks, one after the other.
+    pub async fn await_locks(
+        &mut self,
+        actions: Actions,
+        deadline: &mut LockDeadline,
+    ) -> Result<(), Ended> {
+        for (node, action) in actions {
+            let response = loop {
+                let until = deadline.is_fixed.then_some(deadline.at);
+                match self.ask(node, action.clone(), until).await {
+                    StepResponse::Queued if !deadline.is_fixed => {
+                        deadline.at = deadline
+                            .at
+                            .max(Instant::now() + self.coordinator.timeout * TIMEOUTS);
+                    }
+                    StepResponse::Queued if is_overdue(self.coordinator, deadline.at) => {
+                        return Err(Ended::Contended);
+                    }
+                    StepResponse::Queued => {}
+                    response => break response,
+                }
+            };
+            self.take_in(response, false)?;
+        }
+        Ok(())
+    }
+
+    /// Ends a step that changes nothing, if all its locks have held until now.
+    pub async fn confirm(&mut self) -> Result<(), Ended> {
+        let participants = std::mem::take(&mut self.participants).into_iter();
+        self.act(participants.map(|node| (node, Action::Confirm)).collect())
+            .await
+    }
+
+    /// Reserves so many dots in each region. Returns whether they begin where the reads have said.
+    pub async fn reserve(
+        &mut self,
+        counts: &BTreeMap<Region, u64>,
+        grows: impl Fn(&Region) -> bool,
+    ) -> Result<bool, Ended> {
+        let starts =
+            |rows: &RemoteRows| Vec::from_iter(rows.regions.values().map(|(_, dots)| dots.last));
+        let action = |node: &NodeId| {
+            let own = counts
+                .iter()
+                .filter(|(region, _)| self.coordinators.get(region) == Some(node));
+            let counts: Vec<_> = own.map(|(region, count)| (*region, *count)).collect();
+            let grows = counts.iter().any(|(region, _)| grows(region));
+            (*node, Action::Reserve { counts, grows })
+        };
+        let (before, actions) = (
+            starts(&self.rows),
+            self.participants.iter().map(action).collect(),
+        );
+        self.act(actions).await?;
+        Ok(before == starts(&self.rows))
+    }
+
+    /// Makes intents of deltas, which ascend by region. The owners of a region may get `replies` with theirs.
+    pub fn pack(
+        &self,
+        deltas: Vec<(Part, Delta)>,
+        replies: Option<(Region, Bytes)>,
+    ) -> Result<Packed, Ended> {
+        let dots = deltas
+            .iter()
+            .map(|(part, _)| (part.region, part.dot))
+            .collect();
+        let (deltas, sloppy): (Vec<_>, Vec<_>) =
+            deltas.into_iter().partition(|(part, _)| part.is_fenced());
+        let fenced: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
+        let mut by_node = BTreeMap::<NodeId, Vec<(Part, Delta)>>::new();
+        for (part, delta) in deltas {
+            let node = self.coordinators.get(&part.region).ok_or(Ended::Aborted)?;
+            by_node.entry(*node).or_default().push((part, delta));
+        }
+        let mut prepares = Vec::new();
+        for (node, deltas) in by_node {
+            let own = replies
+                .iter()
+                .find(|(home, _)| self.coordinators.get(home) == Some(&node));
+            let own = own.map(|(_, replies)| replies.clone()).unwrap_or_default();
+            let intents = ballot::pack(self.coordinator, deltas, &fenced, &own)?;
+            let intents = intents.into_iter().map(|(intent, _)| intent).collect();
+            prepares.push((node, Action::Prepare { intents }));
+        }
+        let sloppy = SloppyParts::of(self.coordinator, sloppy, &fenced)?;
+        Ok(Packed {
+            dots,
+            fenced,
+            prepares,
+            sloppy,
+        })
+    }
+
+    /// Returns once the step has committed.
+    pub async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
+        let coordinator = self.coordinator;
+        if let Some(sloppy) = &packed.sloppy {
+            Box::pin(sloppy.store(coordinator)).await?;
+        }
+        if let Err(ended) = self.act(std::mem::take(&mut packed.prepares)).await {
+            self.leave();
+            let deadline = Instant::now() + coordinator.timeout * (TIMEOUTS - 1);
+            match Box::pin(verdict::await_outcome(
+                coordinator,
+                &packed.fenced,
+                deadline,
+            ))
+            .await
+            {
+                Some(true) => {}
+                Some(false) => return Err(ended),
+                None => return Err(Ended::with(ballot::unknown(&WriteError::NoMajority))),
+            }
+        }
+        trace::note(Step::Prepared(packed.dots.len()));
+        Ok(())
+    }
+
+    /// Has a committed step applied. See [`Action::Commit`] for the arguments. Fails if it may lack the copies that were asked for.
+    pub async fn commit(
+        &mut self,
+        packed: &Packed,
+        fed: &[Bytes],
+        blocking: bool,
+    ) -> Result<(), Ended> {
+        let (coordinator, quorum, mut is_delivered) = (self.coordinator, self.quorum, true);
+        if let Some(sloppy) = &packed.sloppy {
+            is_delivered = Box::pin(sloppy.deliver(coordinator, &self.coordinators, quorum)).await;
+        }
+        let participants = std::mem::take(&mut self.participants);
+        let action = |node: &NodeId| {
+            let region = |head: &Bytes| RowKey::region_of(head, coordinator.replica.partitions());
+            let own = fed.iter().filter(|head| {
+                region(head).and_then(|it| self.coordinators.get(&it)) == Some(node)
+            });
+            (
+                *node,
+                Action::Commit {
+                    quorum,
+                    fed: own.cloned().collect(),
+                    blocking,
+                },
+            )
+        };
+        let applied = self.act(participants.iter().map(action).collect()).await;
+        let needs_more = |part: &Part| {
+            let owners = coordinator.view.load().ring.owner_count(part.region);
+            coordinator
+                .quorums
+                .write_with(part.region.db, quorum, owners)
+                .exceeds_majority(owners)
+        };
+        match &applied {
+            Err(Ended::With(finished))
+                if matches!(finished.outcome, CommandOutcome::Unknown(_)) =>
+            {
+                applied
+            }
+            _ if !is_delivered
+                || (applied.is_err() || participants.is_empty())
+                    && packed.fenced.iter().any(needs_more) =>
+            {
+                Err(Ended::with(ballot::unknown(&WriteError::Unconfirmed)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn ask(
+        &self,
+        node: NodeId,
+        action: Action,
+        until: Option<Instant>,
+    ) -> impl Future<Output = StepResponse> + use<'a> {
+        ask(
+            self.coordinator,
+            node,
+            self.request(action),
+            until.unwrap_or_else(|| Instant::now() + self.coordinator.timeout * 2),
+        )
+    }
+
+    /// Where a region's dots begin changes only if the response `reserves` them.
+    fn take_in(&mut self, response: StepResponse, reserves: bool) -> Result<(), Ended> {
+        match response {
+            StepResponse::Done => Ok(()),
+            StepResponse::Read { regions, found } => {
+                for (region, (term, dots)) in regions {
+                    let known = self.rows.regions.get(&region).filter(|_| !reserves);
+                    let last = known.map_or(dots.last, |(_, known)| known.last);
+                    self.rows
+                        .regions
+                        .insert(region, (term, DotSource { last, ..dots }));
+                }
+                found.into_iter().for_each(|found| self.rows.add(found));
+                Ok(())
+            }
+            StepResponse::Contended => Err(Ended::Contended),
+            StepResponse::Failed { outcome, reply } => Err(Ended::with(Finished {
+                outcome,
+                ..Finished::reply(reply)
+            })),
+            _ => Err(Ended::Aborted),
+        }
+    }
+
+    fn request(&self, action: Action) -> StepRequest {
+        StepRequest::Participate {
+            runner: self.coordinator.view.load().me,
+            step: self.number,
+            action,
+        }
+    }
+
+    fn leave(&mut self) {
+        self.coordinator.steps.running.0.lock().remove(&self.number);
+        for node in std::mem::take(&mut self.participants) {
+            drop(call(self.coordinator, node, self.request(Action::Leave)));
+        }
+    }
+}
+
+impl Drop for Runner<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}

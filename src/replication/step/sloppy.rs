@@ -1,0 +1,208 @@
+//! The parts of a step in regions that have no majority of owners on this side of a cut. See rule 20 (sloppy parts).
+//!
+//! Nobody can reject such a part, so the fenced parts alone decide whether the step commits. Before that, several nodes store one
+//! intent with all sloppy parts. Each of them delivers it unless the runner reports having done so. Deltas merge, so delivering
+//! twice does no harm.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::acceptor;
+use super::calls::{self, ask, call};
+use crate::base::id::{NodeId, Region};
+use crate::commands::core::session::Quorum;
+use crate::metrics;
+use crate::model::intent::{Intent, Part};
+use crate::model::{Delta, Fault};
+use crate::peer::{StepRequest, StepResponse};
+use crate::replica::Intake;
+use crate::replication::Coordinator;
+use crate::replication::vetted::Vetted;
+use crate::replication::write::WriteError;
+use crate::replication::write::fan_out::Nodes;
+
+/// A runner's intent with the sloppy parts of its step.
+pub(super) struct SloppyParts {
+    intent: Intent,
+    /// The nodes that store it.
+    holders: Nodes,
+}
+
+impl SloppyParts {
+    /// `None` if there are no deltas.
+    pub fn of(
+        coordinator: &Coordinator,
+        deltas: Vec<(Part, Delta)>,
+        fenced: &[Part],
+    ) -> Result<Option<SloppyParts>, Fault> {
+        let (parts, mut deltas): (Vec<Part>, Vec<Delta>) = deltas.into_iter().unzip();
+        let Some((&id, further)) = parts.split_first() else {
+            return Ok(None);
+        };
+        let view = coordinator.view.load();
+        let mut holders: Nodes = view
+            .replica_slots(id.region)
+            .iter()
+            .map(|slot| slot.node)
+            .chain([view.me])
+            .collect();
+        holders.sort_unstable();
+        holders.dedup();
+        let pieces = coordinator.replica.pages().pieces_of(&mut deltas)?;
+        let intent = Intent {
+            id,
+            further: further.to_vec(),
+            elsewhere: fenced.to_vec(),
+            replies: Bytes::new(),
+            pieces,
+        };
+        Ok(Some(SloppyParts { intent, holders }))
+    }
+
+    /// Has the holders store the intent. One that does not answer may have it all the same, so the step goes on.
+    pub async fn store(&self, coordinator: &Arc<Coordinator>) -> Result<(), Fault> {
+        coordinator.replica.intake().check_takes(Intake::Removals)?;
+        let deadline = Instant::now() + coordinator.timeout / 2;
+        let storing = self.holders.iter().map(|node| {
+            ask(
+                coordinator,
+                *node,
+                StepRequest::Accept {
+                    intent: self.intent.clone(),
+                },
+                deadline,
+            )
+        });
+        join_all(storing).await;
+        Ok(())
+    }
+
+    /// Delivers the parts to their participants. Returns whether each has reached `quorum`.
+    pub async fn deliver(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        participants: &BTreeMap<Region, NodeId>,
+        quorum: Quorum,
+    ) -> bool {
+        let is_delivered = deliver(
+            coordinator,
+            &self.intent,
+            |region| participants.get(&region).copied(),
+            quorum,
+        )
+        .await;
+        for node in self.holders.iter().filter(|_| is_delivered) {
+            drop(call(
+                coordinator,
+                *node,
+                StepRequest::Delivered { id: self.intent.id },
+            ));
+        }
+        is_delivered
+    }
+}
+
+/// Delivers a committed intent that its runner has left behind. Returns whether it may be removed.
+pub async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> bool {
+    let receiver = |region: Region| coordinator.view.load().coordinator(region.partition);
+    deliver(coordinator, intent, receiver, Quorum::PLAIN).await
+}
+
+async fn deliver(
+    coordinator: &Arc<Coordinator>,
+    intent: &Intent,
+    receiver: impl Fn(Region) -> Option<NodeId>,
+    quorum: Quorum,
+) -> bool {
+    let mut by_node = BTreeMap::<Option<NodeId>, Vec<Region>>::new();
+    intent.parts().for_each(|part| {
+        by_node
+            .entry(receiver(part.region))
+            .or_default()
+            .push(part.region)
+    });
+    let deadline = Instant::now() + coordinator.timeout * 2;
+    let answers = by_node.into_iter().map(|(node, regions)| async move {
+        let request = StepRequest::Deliver {
+            intent: intent.clone(),
+            regions,
+            quorum,
+        };
+        Some(ask(coordinator, node?, request, deadline).await)
+    });
+    join_all(answers)
+        .await
+        .iter()
+        .all(|answer| matches!(answer, Some(StepResponse::Done)))
+}
+
+/// Answers [`StepRequest::Deliver`].
+pub(super) async fn receive(
+    coordinator: &Arc<Coordinator>,
+    intent: &Intent,
+    regions: &[Region],
+    quorum: Quorum,
+) -> Result<(), WriteError> {
+    let mut deltas = calls::deltas_of(coordinator, intent).await?;
+    deltas.retain(|delta| regions.contains(&delta.region));
+    let regions: Vec<Region> = deltas.iter().map(|delta| delta.region).collect();
+    // A change of owners waits for all work that holds an earlier view.
+    let (view, _pinned) = (
+        coordinator.view.load_full(),
+        coordinator.syncs.pin(&regions),
+    );
+    for delta in &mut deltas {
+        acceptor::drop_overtaken_patches(&coordinator.replica, delta);
+    }
+    acceptor::apply(coordinator, &deltas).await?;
+    let mut copies = Vec::new();
+    for delta in deltas {
+        let region = delta.region;
+        let need = coordinator
+            .quorums
+            .write_with(region.db, quorum, view.ring.owner_count(region));
+        // Each try would leave hints.
+        coordinator.has_replica_slots(&view, &view.replica_slots(region), region, need)?;
+        copies.push(coordinator.copy_to_quorum(delta, need));
+    }
+    join_all(copies)
+        .await
+        .into_iter()
+        .try_for_each(|copied| copied.map(drop))
+}
+
+/// Merges what a sloppy quorum knows of the keys of these head rows, for a step that `writes` or only reads.
+pub(super) async fn hear(
+    coordinator: &Arc<Coordinator>,
+    (region, heads): (Region, &[Bytes]),
+    quorum: Quorum,
+    writes: bool,
+) -> Result<Vetted, WriteError> {
+    let (view, quorums) = (coordinator.view.load_full(), &coordinator.quorums);
+    let owners = view.ring.owner_count(region);
+    let (_, mut asking) =
+        coordinator.to_read(&view, region, quorums.read_with(region.db, quorum, owners));
+    if writes {
+        let need = quorums.write_with(region.db, quorum, owners);
+        coordinator
+            .has_replica_slots(&view, &view.replica_slots(region), region, need)
+            .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
+        let others = coordinator
+            .terms
+            .others_to_hear(region, quorums.write_of(region.db).into());
+        asking.others = others.min(asking.candidates.len());
+    }
+    let (heard, vetted) = coordinator.hear_and_vet(region, heads, &asking).await?;
+    if !writes && heard.len() < asking.others {
+        metrics::READ_QUORUM_FAILURES.increment();
+        return Err(WriteError::FewAnswers {
+            have: heard.len(),
+            need: asking.others,
+        });
+    }
+    Ok(vetted)
+}

@@ -1,0 +1,253 @@
+//! Steps stay whole and exact under contention, on both sides of a cut, beside `FLUSHDB`, and whatever the clocks show.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use redynamo::base::id::{Db, Region};
+use redynamo::resp::Reply;
+use redynamo::sim::net::Cut;
+use redynamo::sim::world::Crash;
+use redynamo::sim::{SimConfig, World, check};
+use tokio::time::sleep;
+
+use super::scenarios::{config, coordinated_by, send, started};
+use super::simulate;
+
+const LONG: Duration = Duration::from_secs(10);
+
+async fn cluster(nodes: usize) -> Arc<World> {
+    started(
+        SimConfig {
+            spread: false,
+            ..config(nodes, 3, 32)
+        },
+        1,
+    )
+    .await
+}
+
+/// A key of each of five coordinators.
+fn five_keys(world: &World) -> [String; 5] {
+    [0, 1, 2, 3, 4].map(|at| coordinated_by(world, at).next().unwrap())
+}
+
+async fn set_all(world: &World, at: usize, keys: &[String], value: usize) {
+    let pairs: String = keys.iter().map(|key| format!(" {key} {value}")).collect();
+    assert_eq!(send(world, at, &format!("MSET{pairs}")).await, Reply::ok());
+}
+
+async fn assert_all_equal(world: &World, at: usize, keys: &[String]) {
+    let reply = send(world, at, &format!("MGET {}", keys.join(" "))).await;
+    assert!(
+        matches!(&reply, Reply::Array(values) if values.iter().all(|it| *it == values[0])),
+        "{reply:?}"
+    );
+}
+
+/// Cuts nodes 0 and 1 off from the other three.
+pub async fn cut_off_two(world: &World) {
+    for (one, other) in (0..2).flat_map(|one| (2..5).map(move |other| (one, other))) {
+        world.set_cut(one, other, Some(Cut::Swallow));
+        world.set_cut(other, one, Some(Cut::Swallow));
+    }
+    sleep(LONG).await;
+}
+
+#[test]
+fn steps_are_isolated_on_each_side_of_a_cut_and_merge_afterwards() {
+    simulate(async {
+        let world = &cluster(5).await;
+        let keys = &Vec::from_iter((0..12).map(|n| format!("key{n}")));
+        cut_off_two(world).await;
+        for at in [0, 2] {
+            assert_eq!(
+                send(world, at, &format!("SADD set0 token{at}")).await,
+                Reply::Int(1)
+            );
+        }
+        let client = |at: usize| async move {
+            let (token, mut moved) = (if at < 2 { 0 } else { 2 }, 0);
+            for round in 0..10 {
+                set_all(world, at, keys, round * 5 + at).await;
+                assert_all_equal(world, at, keys).await;
+                let moving = format!("SMOVE set{round} set{} token{token}", round + 1);
+                moved += usize::from(send(world, at, &moving).await == Reply::Int(1));
+            }
+            moved
+        };
+        assert_eq!(join_all((0..5).map(client)).await.iter().sum::<usize>(), 20);
+
+        world.calm();
+        assert!(world.settled(LONG * 6).await);
+        sleep(LONG * 2).await;
+        check::converged(world).unwrap();
+        assert_all_equal(world, 0, keys).await;
+        for set in 0..=10 {
+            assert_eq!(
+                send(world, 4, &format!("SCARD set{set}")).await,
+                Reply::Int(if set == 10 { 2 } else { 0 })
+            );
+        }
+        assert!((0..5).all(|at| {
+            world
+                .node(at)
+                .unwrap()
+                .0
+                .replica()
+                .intents()
+                .all()
+                .is_empty()
+        }));
+        world.end();
+    });
+}
+
+#[test]
+fn a_long_queue_of_steps_across_coordinators_refuses_nobody() {
+    simulate(async {
+        let mut config = SimConfig {
+            spread: false,
+            ..config(5, 3, 32)
+        };
+        config.options.peer_timeout = Duration::from_millis(100);
+        let world = &started(config, 1).await;
+        // Node 4 coordinates none of them, and forwards.
+        let keys = &five_keys(world)[..4];
+        let began = tokio::time::Instant::now();
+        let steps = join_all((0..200).map(|client| set_all(world, client % 5, keys, client)));
+        let single = async {
+            sleep(Duration::from_millis(50)).await;
+            for key in keys {
+                assert_eq!(
+                    send(world, 4, &format!("SET {key} single")).await,
+                    Reply::ok()
+                );
+            }
+        };
+        join(steps, single).await;
+        assert!(
+            began.elapsed() > world.config.options.peer_timeout * 10,
+            "the queue was too short to show anything"
+        );
+        world.end();
+    });
+}
+
+#[test]
+fn flushdb_is_one_step_across_coordinators() {
+    simulate(async {
+        let world = &cluster(5).await;
+        let keys = &five_keys(world);
+        for round in 0..40 {
+            set_all(world, 0, keys, 0).await;
+            let flushing = async {
+                sleep(Duration::from_millis(round / 2)).await;
+                assert_eq!(
+                    send(world, round as usize % 5, "FLUSHDB").await,
+                    Reply::ok()
+                );
+            };
+            let others = async {
+                sleep(Duration::from_millis(5)).await;
+                join(set_all(world, 1, keys, 1), assert_all_equal(world, 2, keys)).await;
+            };
+            join(flushing, others).await;
+            assert_all_equal(world, 3, keys).await;
+        }
+        world.end();
+    });
+}
+
+/// A node is asked so by one that does not yet know that the coordinator is ready.
+#[test]
+fn a_node_that_is_asked_to_clear_the_regions_of_another_does_not_compete_for_them() {
+    simulate(async {
+        let mut config = SimConfig {
+            spread: false,
+            ..config(3, 3, 32)
+        };
+        config.options.databases = 16;
+        let world = started(config, 1).await;
+        assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+        let partitions = world.config.partitions;
+        let regions = (0..16).flat_map(|db| {
+            partitions.iter().map(move |partition| Region {
+                db: Db(db),
+                partition,
+            })
+        });
+        let (regions, asked) = (
+            Vec::from_iter(regions),
+            world.node(1).unwrap().0.coordinator.clone(),
+        );
+        assert_eq!(
+            asked
+                .clear_here(&regions, Some(asked.env.uptime_ms()))
+                .await
+                .map(drop),
+            Ok(())
+        );
+        assert_eq!(send(&world, 0, "GET k").await, Reply::Nil);
+        world.end();
+    });
+}
+
+/// How a key `@` is made, and a command that finds it expired. `#` is a key of another coordinator, if there is one.
+const WAYS_TO_EXPIRE: &[(&str, &str)] = &[
+    ("SET @ v PX 100000", "GET @"),
+    ("SET @ v PX 100000", "MGET @ #"),
+    ("SET @ v PX 100000", "SET @ w XX"),
+    ("SET @ v PX 100000", "RENAME @ #"),
+    ("INCR @;PEXPIRE @ 100000", "TTL @"),
+    ("SADD @ m;PEXPIRE @ 100000", "SUNIONSTORE # @"),
+    ("RPUSH @ a b;PEXPIRE @ 100000", "LRANGE @ 0 -1"),
+    ("HSETEX @ PX 100000 FIELDS 1 f v", "HGET @ f"),
+];
+
+#[test]
+fn a_key_that_was_found_expired_does_not_return_with_a_slower_clock() {
+    for (nodes, has_leases) in [(3, true), (3, false), (5, true)] {
+        simulate(async {
+            let world = cluster(nodes).await;
+            world
+                .node(0)
+                .unwrap()
+                .0
+                .coordinator
+                .leases
+                .set_on(has_leases);
+            let tag = coordinated_by(&world, 0).next().unwrap();
+            let other = coordinated_by(&world, nodes - 3).nth(1).unwrap();
+            let fill = |way: usize, words: &str| {
+                words
+                    .replace('@', &format!("{{{tag}}}{way}"))
+                    .replace('#', &other)
+            };
+            for (way, (make, _)) in WAYS_TO_EXPIRE.iter().enumerate() {
+                for words in make.split(';') {
+                    assert!(!send(&world, 0, &fill(way, words)).await.is_error());
+                }
+            }
+            // Long enough for a sloppy database to know that no stand-in holds anything.
+            sleep(Duration::from_secs(70)).await;
+            for _ in 0..2 {
+                assert_eq!(send(&world, 0, &fill(0, "EXISTS @")).await, Reply::Int(1));
+                sleep(Duration::from_millis(50)).await;
+            }
+            world.set_clock(0, 30_000);
+            for (way, (_, find)) in WAYS_TO_EXPIRE.iter().enumerate() {
+                send(&world, 0, &fill(way, find)).await;
+            }
+            world.crash(0, Crash::Kill);
+            for (way, how) in WAYS_TO_EXPIRE.iter().enumerate() {
+                assert_eq!(
+                    send(&world, 1, &fill(way, "EXISTS @")).await,
+                    Reply::Int(0),
+                    "{nodes} nodes, {how:?}"
+                );
+            }
+            world.end();
+        });
+    }
+}
