@@ -23,7 +23,7 @@ pub struct Delta {
     /// The first dot that its command gave, if some of them came and went within it: nobody lacks an earlier change for
     /// want of those. For a clear, see [`Delta::dot_of_clear`].
     pub first: Option<Dot>,
-    /// What was replied, if its command must be done once. Told, and not stored.
+    /// What replicas of 0.2.0 answer if its write is resent. Sent, and not stored.
     pub answered: Option<Box<Answered>>,
 }
 

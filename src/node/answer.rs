@@ -31,7 +31,7 @@ use crate::replication::multi_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::step::StepState;
 use crate::replication::trace::{Trace, fold};
-use crate::replication::{Finished, Started, Task};
+use crate::replication::{Finished, Started, Task, former_scripts};
 use crate::storage::Ticket;
 
 /// What will be answered.
@@ -98,15 +98,14 @@ impl Node {
                 self.layout.found(&mut members);
                 now(Response::Members(members))
             }
-            Request::FailoverLog(about) => now(Response::Reply {
-                reply: self.coordinator.failover_logs.apply(from, about),
-                wrote: None,
-            }),
+            Request::FailoverLog(update) => now(former_scripts::answer_failover(&update)),
             Request::Users { records, digest } => self.exchange_users(&records, digest),
             Request::Feed { number, step } => self.feed(number, step),
-            Request::IdempotencyId(number) => {
-                now(self.coordinator.idempotent_writes.recall(number))
-            }
+            Request::IdempotencyId(_)
+            | Request::Execute {
+                idempotency_id: Some(IdempotencyId { again: true, .. }),
+                ..
+            } => now(former_scripts::answer_resent()),
             Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. }
                 if self.is_too_late(until_ms) =>
             {
@@ -608,6 +607,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Listening(_)
             | Request::Scripts(_)
             | Request::FailoverLog(_)
+            | Request::IdempotencyId(_)
             | Request::Users { .. }
             | Request::Leave(_)
             | Request::Enough(_)

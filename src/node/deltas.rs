@@ -175,9 +175,6 @@ impl Node {
             _ => (None, false),
         };
         let (coordinator, region) = (&self.coordinator, delta.region);
-        coordinator
-            .idempotent_writes
-            .note(delta.answered.as_deref());
         if let Some(term) = term.filter(|_| exact) {
             coordinator.note_written(delta, term);
         }

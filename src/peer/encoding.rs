@@ -501,7 +501,6 @@ mod tests {
                     strict,
                     report,
                     trace: !report,
-                    insists: false,
                 };
                 let mut wire = BytesMut::new();
                 Request::Execute {

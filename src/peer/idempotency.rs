@@ -1,5 +1,4 @@
-//! What a forwarded write carries that is to be done once, whichever node does it: see
-//! [`crate::replication::write::idempotency`].
+//! The id that a node of 0.2.0 gives the writes of a script: see [`crate::replication::former_scripts`].
 
 use bytes::{BufMut, BytesMut};
 

@@ -58,7 +58,7 @@ pub enum Request {
         quorum: Quorum,
         /// Name and arguments.
         args: Vec<Bytes>,
-        /// The idempotency id, if the write must be done only once.
+        /// The id of a write that a node of 0.2.0 may resend.
         idempotency_id: Option<IdempotencyId>,
         /// Until when it may be begun, as your clock shows it.
         until_ms: Option<u64>,
@@ -67,9 +67,9 @@ pub enum Request {
     },
     /// A request about steps.
     Step(Box<StepRequest>),
-    /// Have you heard of this idempotent write, and what was the reply?
+    /// From 0.2.0 only: have you heard of this idempotent write, and what was the reply?
     IdempotencyId(u64),
-    /// About a script that one of us finishes if the other ends in the middle of it.
+    /// From 0.2.0 only: about a script that one of us finishes if the other ends in the middle of it.
     FailoverLog(FailoverUpdate),
     /// A delta of a region that you own.
     Apply {

@@ -146,7 +146,6 @@ pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
         strict,
         report: flags & REPORT != 0,
         trace: flags & TRACE != 0,
-        insists: false,
     })
 }
 

@@ -1,5 +1,5 @@
-//! What nodes say to each other about scripts: what all are to know of them, and what one is to finish if another ends in the
-//! middle of it ([`crate::replication::scripts::failover`]).
+//! Messages about scripts: notices to all nodes, and the failover logs that only nodes of 0.2.0 send
+//! ([`crate::replication::former_scripts`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -19,6 +19,7 @@ mod clears;
 mod detour;
 pub mod export;
 mod finished;
+pub mod former_scripts;
 mod large;
 pub mod lease;
 pub mod load;
@@ -64,7 +65,6 @@ use self::pubsub::publish::Audience;
 use self::repair::sync::Syncs;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
-use self::write::idempotency::IdempotentWrites;
 use crate::base::id::{Db, NodeId};
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
@@ -85,7 +85,6 @@ pub use self::large::MANY_ARGUMENTS;
 use self::load::Load;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
-use self::scripts::failover::FailoverLogs;
 pub use self::shared::CoordinatorCore;
 use self::transfer::Transfers;
 pub use self::write::term::GrantedTerm;
@@ -105,7 +104,7 @@ pub struct Task {
     pub quorum: Quorum,
     /// How often it was forwarded to come here: 0 if a client sent it.
     pub hops: u8,
-    /// The idempotency id, if the write must be done only once.
+    /// The id that a node of 0.2.0 gave the write. It is only passed on: see [`former_scripts`].
     pub idempotency_id: Option<IdempotencyId>,
     /// The latest time to start the command, by this node's [`Env::uptime_ms`]; `None` for no
     /// limit.
@@ -184,12 +183,8 @@ pub struct Coordinator {
     pub waiters: Arc<Waiters>,
     /// Long replies that clients of other nodes are reading.
     pub long_replies: LongReplies,
-    /// The replies of recent idempotent writes.
-    pub idempotent_writes: IdempotentWrites,
     /// What exports read from this node.
     feeds: export::Feeds,
-    /// Scripts that another node finishes if theirs ends.
-    pub failover_logs: Arc<FailoverLogs>,
     /// The terms under which this node coordinates.
     pub terms: Arc<HeldTerms>,
     /// The read leases that it holds.
@@ -256,9 +251,7 @@ impl Coordinator {
             watched: scripts::watched::Watched::default(),
             waiters: Waiters::new(&core),
             long_replies: LongReplies::new(&core, &transfers),
-            idempotent_writes: IdempotentWrites::new(&core),
             feeds: export::Feeds::default(),
-            failover_logs: FailoverLogs::new(&core),
             syncs: Syncs::new(&core, &terms, &leases, &transfers),
             leases,
             given_leases,

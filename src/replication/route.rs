@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::step::{entry, resend};
 use super::trace::{self, Step};
-use super::write::idempotency::TIMEOUTS;
 use super::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 use crate::base::id::Db;
 use crate::base::id::{NodeId, Region};
@@ -20,16 +19,12 @@ use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Handler};
 use crate::env::CallError;
 use crate::metrics;
-use crate::peer::{IdempotencyId, Request, Response};
+use crate::peer::{Request, Response};
 use crate::resp::Reply;
 
 /// How often a command may be forwarded: by the node that the client talks to, and by one that
 /// knows the coordinator better. Two that take each other for the coordinator so end in two steps.
 pub const MAX_HOPS: u8 = 2;
-
-/// How long to wait before an idempotent write is sent again: the next coordinator must have seen
-/// that it is one.
-const PAUSE: Duration = Duration::from_millis(10);
 
 /// The outcome of a write whose coordinator did not answer this node, or the node that passed the write on.
 const SILENT: CommandOutcome = CommandOutcome::Unknown(Uncertainty::Silent);
@@ -223,40 +218,10 @@ impl Coordinator {
     /// Sends a command to its coordinator. One that cannot be reached has done nothing: the next owner is asked, and if
     /// stand-ins count the next stand-in. One that does not answer may have done it: a write is sent again only if it is known not to have been done.
     pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
-        if task.quorum.insists && task.spec.flags.has(Flags::WRITE) {
-            return Box::pin(self.send_idempotent_write(region, task)).await;
-        }
         if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
             return resend::forward(self, region, task).await;
         }
         self.send(region, task, None).await
-    }
-
-    /// Sends a write to its coordinator, and to the next one if that falls silent.
-    async fn send_idempotent_write(self: &Arc<Self>, region: Region, task: &Task) -> Finished {
-        let mut idempotency_id = task.idempotency_id.unwrap_or_else(|| IdempotencyId {
-            number: self.env.random(),
-            again: false,
-        });
-        let latest = Instant::now() + self.timeout * TIMEOUTS;
-        loop {
-            let sent = Task {
-                idempotency_id: Some(idempotency_id),
-                ..task.clone()
-            };
-            let finished = self.send(region, &sent, None).await;
-            // After a silence, a refusal does not say that the earlier attempt was not done.
-            let is_open =
-                finished.outcome == SILENT || idempotency_id.again && finished.lacked_replicas();
-            if !is_open {
-                return finished;
-            }
-            if Instant::now() >= latest {
-                return Finished::unknown("no coordinator answered");
-            }
-            idempotency_id.again = true;
-            sleep(PAUSE).await;
-        }
     }
 
     /// Tries the coordinator, then the rest of the preference list; or `only` one node.

@@ -278,7 +278,6 @@ async fn serve(
     tokio::spawn(server.clone().watch_memory());
     tokio::spawn(server.clone().watch_slots());
     tokio::spawn(server.clone().watch_master());
-    tokio::spawn(server.clone().finish_orphans());
     tokio::spawn(schedule::run(server.clone()));
     tokio::spawn(healing::run(server.clone()));
     if let Some(collector) = config.trace_collector.clone() {

@@ -16,6 +16,7 @@ mod access;
 pub mod admin;
 mod backup;
 pub mod clients;
+mod command_by_command;
 pub mod connection;
 pub mod dispatch;
 pub mod file_limit;
@@ -29,7 +30,6 @@ mod logins;
 mod memory_gauge;
 pub mod memory_shares;
 mod migrate;
-mod multi_partition;
 pub mod observe;
 mod operate;
 pub mod pubsub;
@@ -59,8 +59,8 @@ use crate::node::{CurrentNode, Node};
 use crate::tls::Tls;
 
 use self::clients::Clients;
+use self::command_by_command::FallbackScripts;
 use self::logins::Logins;
-use self::multi_partition::MultiPartitionScripts;
 use self::observe::hot::HotKeys;
 use self::observe::sampler::Samples;
 use self::observe::slow::SlowLog;
@@ -107,8 +107,8 @@ pub struct Server {
     migrate_links: migrate::LinkPool,
     /// The subscriptions.
     pub pubsub: Arc<PubSub>,
-    /// What scripts of several slots share.
-    multi_partition: MultiPartitionScripts,
+    /// What the scripts that run command by command share.
+    fallback_scripts: FallbackScripts,
     /// Activity counters.
     pub stats: Stats,
     /// The slow log.
@@ -177,7 +177,7 @@ impl Server {
             renames,
             tls: Arc::default(),
             clients: Clients::default(),
-            multi_partition: MultiPartitionScripts::default(),
+            fallback_scripts: FallbackScripts::default(),
             stats: Stats::new(),
             samples: Mutex::new(Samples::new()),
             disk: Mutex::default(),

@@ -3,7 +3,7 @@
 //! Otherwise, where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
-//! One that uses several regions runs here, and each of its commands by itself: see [`super::multi_partition`]. A script that turns out
+//! One that uses several regions runs here, and each of its commands by itself: see [`super::command_by_command`]. A script that turns out
 //! to want more than its region has done nothing by then, and is begun anew.
 
 use std::sync::Arc;
@@ -180,7 +180,7 @@ impl Calling {
         match place {
             place if takes_steps => self.start_step(session, place),
             Some(place) => self.start_held(session, &place),
-            None => self.start_multi_partition(session.clone()),
+            None => self.start_command_by_command(session.clone()),
         }
     }
 
@@ -261,7 +261,7 @@ impl Calling {
     fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
         match started {
             Started::Done(finished) if wants_more(&finished) => {
-                self.start_multi_partition(session.clone())
+                self.start_command_by_command(session.clone())
             }
             Started::Later(later) | Started::Replicating(later) => {
                 let session = session.clone();
@@ -270,7 +270,7 @@ impl Calling {
                         finished if wants_more(&finished) => {
                             let node = self.node.clone();
                             node.coordinator
-                                .finish(self.start_multi_partition(session))
+                                .finish(self.start_command_by_command(session))
                                 .await
                         }
                         finished => finished,

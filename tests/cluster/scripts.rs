@@ -4,7 +4,7 @@
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
-use super::process::{Cluster, Node, TIMEOUT, eventually, signal};
+use super::process::{Cluster, Node, eventually};
 use super::transactions::coordinator_of;
 use super::wire::{Value, Wire, request};
 
@@ -222,50 +222,6 @@ fn a_coordinator_that_dies_leaves_all_of_a_script_or_nothing() {
     }
 }
 
-/// With `DBSIZE` it is no step. It writes keys one after the other, and in the middle nobody else can be reached for a while. That may
-/// find it at a key of this node's or of another's.
-#[test]
-fn a_script_that_has_written_a_part_waits_for_replicas_and_writes_the_rest() {
-    const MANY: &str = "redis.call('DBSIZE') for n = 1, 60 do for _, key in ipairs(KEYS) do redis.call('SET', key, n) end end return 'all'";
-    let cluster = Cluster::of(3, &super::process::SPREAD);
-    let address = ([127, 0, 0, 1], cluster.nodes[0].port).into();
-    let mut wire = Wire::dial(address, Duration::from_secs(180)).unwrap();
-    let mut looking = cluster.nodes[0].wire();
-    let keys: Vec<String> = (0..200).map(|n| format!("far{n}")).collect();
-    let (here, elsewhere): (Vec<_>, Vec<_>) = keys
-        .iter()
-        .partition(|key| coordinator_of(&cluster, key) == 0);
-    for keys in [here, elsewhere] {
-        let count = keys.len().to_string();
-        let last = keys[keys.len() - 1];
-        let call: Vec<&str> = ["EVAL", MANY, &count]
-            .into_iter()
-            .chain(keys.iter().map(|key| key.as_str()))
-            .collect();
-        wire.send(&request(&call)).unwrap();
-        while looking.call(&["GET", last]) == Value::Nil {}
-        let others = || cluster.nodes[1..].iter().map(Node::pid);
-        others().for_each(|pid| signal(pid, "STOP"));
-        scope(|threads| {
-            let waking = threads.spawn(|| {
-                sleep(Duration::from_millis(2_500));
-                let waking = Instant::now();
-                others().for_each(|pid| signal(pid, "CONT"));
-                waking
-            });
-            assert_eq!(wire.read().unwrap(), "all".into());
-            let answered = Instant::now();
-            assert!(
-                answered > waking.join().unwrap(),
-                "it was done before they were stopped"
-            );
-        });
-        assert_eq!(looking.call(&["GET", last]), "60".into());
-        cluster.wait_until_whole();
-    }
-}
-
-/// A long reply can be read only once, and the standby is told all replies.
 #[test]
 fn a_script_of_several_partitions_gets_long_replies_whole() {
     const LENGTHS: &str = "redis.call('SET', KEYS[3], 1) \
@@ -282,70 +238,24 @@ fn a_script_of_several_partitions_gets_long_replies_whole() {
     }
 }
 
-/// Has each node run a script in turn, which `stop` stops in the middle, and waits until another one has finished it. Then
-/// `resume` has the node go on. What the script writes depends on what it has read of its own keys, so another node can only
-/// go on where this one was. Answers how many of its writes were done twice.
-fn finished_by_another(stop: impl Fn(&mut Node), resume: impl Fn(&mut Node)) -> usize {
-    // With DBSIZE it is no step.
-    const COUNT: &str = "redis.call('DBSIZE') local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('LLEN', KEYS[1]) \
-                         redis.call('RPUSH', key, sum) end";
-    let mut cluster = Cluster::of(3, &super::process::SPREAD);
-    let mut twice = 0;
-    for victim in 0..3 {
-        let keys: Vec<String> = (0..1500).map(|n| format!("{victim}:{n}")).collect();
-        let call: Vec<&str> = ["EVAL", COUNT, "1500"]
-            .into_iter()
-            .chain(keys.iter().map(String::as_str))
-            .collect();
-        let mut asked = cluster.nodes[victim].wire();
-        let mut looking = cluster.nodes[(victim + 1) % 3].wire();
-        asked.send(&request(&call)).unwrap();
-        while looking.call(&["EXISTS", &keys[20]]) != Value::Int(1) {}
-        stop(&mut cluster.nodes[victim]);
-        let missing = looking.call(&["EXISTS", &keys[1499]]) == Value::Int(0);
-        assert!(missing, "it was done before its node was stopped");
-        let began = Instant::now();
-        while looking.call(&["EXISTS", &keys[1499]]) != Value::Int(1) {
-            assert!(began.elapsed() < TIMEOUT, "nobody finishes it");
-            sleep(Duration::from_millis(10));
-        }
-        resume(&mut cluster.nodes[victim]);
-        cluster.wait_until_whole();
-        for (n, key) in keys.iter().enumerate() {
-            let list = looking.call(&["LRANGE", key, "0", "-1"]);
-            assert!(!list.items().is_empty(), "{key} is missing");
-            assert!(
-                list.items()
-                    .iter()
-                    .all(|item| *item == n.to_string().as_str().into()),
-                "{key}: {list:?}"
-            );
-            twice += list.items().len() - 1;
-        }
+/// With `KEYS` it is no step.
+#[test]
+fn a_script_that_runs_command_by_command_catches_errors_and_gets_long_replies() {
+    const SWEEP: &str = "local ok = pcall(function() redis.call('INCR', 'runs') redis.call('INCR', 'k:list') end) \
+                         local length, deleted = #redis.call('LRANGE', 'k:list', 0, -1), 0 \
+                         redis.call('RENAME', 'k:0', 'k:renamed') \
+                         for _, key in ipairs(redis.call('KEYS', 'k:*')) do deleted = deleted + redis.call('DEL', key) end \
+                         return {ok and 1 or 0, length, deleted, tonumber(redis.call('GETDEL', 'runs'))}";
+    let cluster = Cluster::of(3, &super::process::SPREAD);
+    let pairs: Vec<String> = (0..50).map(|n| format!("k:{n} v")).collect();
+    for node in &cluster.nodes {
+        let mut wire = node.wire();
+        wire.say(&format!("MSET {}", pairs.join(" ")));
+        wire.call(&[&["RPUSH", "k:list"][..], &["x"; 5_000]].concat());
+        let seen = wire.call(&["EVAL", SWEEP, "0"]);
+        assert_eq!(seen.items(), [0, 5_000, 51, 1].map(Value::Int));
+        assert_eq!(wire.say("DBSIZE"), Value::Int(0));
     }
-    twice
-}
-
-#[test]
-fn a_script_whose_node_ends_in_the_middle_is_finished_by_another_one() {
-    let resume = |node: &mut Node| {
-        node.serve();
-    };
-    let twice = finished_by_another(Node::kill, resume);
-    // Only what a node had stored and told nobody when it was killed.
-    assert!(twice <= 1, "{twice} writes were done twice");
-}
-
-/// A node that stood still goes on with its script when it wakes, and learns of each write that it was done.
-#[test]
-fn a_script_whose_node_stands_still_is_finished_once() {
-    let resume = |node: &mut Node| {
-        signal(node.pid(), "CONT");
-        sleep(Duration::from_secs(2));
-    };
-    let twice = finished_by_another(|node| signal(node.pid(), "STOP"), resume);
-    // Only what it was at when it was stopped.
-    assert!(twice <= 3, "{twice} writes were done twice");
 }
 
 /// An endless script blocks only the clients that need its keys, and can be ended from any node;

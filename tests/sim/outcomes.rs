@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
 
-/// An idempotent write is sent again when its coordinator is silent, and the script's error claims that it is.
+/// A write may be sent again when its coordinator is silent, and the script's error claims that it is.
 #[test]
 fn a_scripts_own_error_is_not_taken_for_a_silent_coordinator() {
     const OWN: &str = "UNKNOWN it may or may not have been done: the coordinator did not answer";
@@ -26,10 +26,7 @@ fn a_scripts_own_error_is_not_taken_for_a_silent_coordinator() {
         let keys = [coordinated_by(&world, 2).next().unwrap().into()];
         let text = "redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])";
         let program = Arc::new(Program::new(text.into()).unwrap()).into();
-        let quorum = Quorum {
-            insists: true,
-            ..Quorum::default()
-        };
+        let quorum = Quorum::default();
         let given = (&keys[..], &[OWN.into()][..]);
         let task = script::task(Db(0), quorum, &program, false, None, &keys[0], given);
         let finished = world.node(0).unwrap().0.coordinator.run(task).await;

@@ -14,13 +14,7 @@ const NO_CIRCLE: &[(&str, &[&str])] = &[
     ),
     (
         "replication",
-        &[
-            "write/mod",
-            "route",
-            "write/idempotency",
-            "pubsub/events",
-            "scripts/transaction",
-        ],
+        &["write/mod", "route", "pubsub/events", "scripts/transaction"],
     ),
 ];
 

@@ -52,7 +52,7 @@ pub enum Obstacle {
 pub enum Uncertainty {
     /// Too few replicas confirmed it, or one of its steps failed.
     Unconfirmed,
-    /// Its coordinator did not answer. An idempotent write may be sent to the next one.
+    /// Its coordinator did not answer.
     Silent,
 }
 

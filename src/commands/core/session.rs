@@ -35,9 +35,6 @@ pub struct Quorum {
     pub report: bool,
     /// Whether it is to say what became of the command step by step.
     pub trace: bool,
-    /// Whether writes are idempotent: if the coordinator does not answer, the outcome is looked up,
-    /// and the write is retried if no node knows it.
-    pub insists: bool,
 }
 
 impl Quorum {
@@ -49,7 +46,6 @@ impl Quorum {
         strict: None,
         report: false,
         trace: false,
-        insists: false,
     };
 
     /// Fills the unset fields of this quorum from `other`.
@@ -61,7 +57,6 @@ impl Quorum {
             strict: self.strict.or(other.strict),
             report: self.report || other.report,
             trace: self.trace || other.trace,
-            insists: self.insists || other.insists,
         }
     }
 }

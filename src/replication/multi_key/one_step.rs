@@ -28,7 +28,7 @@ impl Coordinator {
     /// Whether work on any keys can be one step here. A report is about one partition.
     pub fn takes_steps(&self, quorum: Quorum) -> bool {
         let view = self.view.load();
-        (view.is_sole_everywhere() || view.has_steps() && !quorum.insists) && !quorum.report
+        (view.is_sole_everywhere() || view.has_steps()) && !quorum.report
     }
 
     /// Starts a task as one step, or `otherwise`.

@@ -1,6 +1,5 @@
-//! Scripts, functions and transactions at their coordinator, and script failover.
+//! Scripts, functions and transactions at their coordinator.
 
-pub mod failover;
 pub mod functions;
 pub mod running;
 pub mod script;

@@ -160,9 +160,6 @@ pub fn start(
     if options.attempt.is_some_and(|attempt| attempt.term != term) {
         return Started::Done(resend::other_term(Some(term)));
     }
-    if task.idempotency_id.is_some() {
-        return start_unfenced(coordinator, view, region, task, None);
-    }
     if let Handler::Read(read) = task.spec.in_step()
         && !options.any_keys
     {

@@ -15,14 +15,12 @@
 
 mod change;
 pub(super) mod fan_out;
-pub mod idempotency;
 mod resolve;
 pub(super) mod strict;
 pub mod term;
 mod unchanged;
 mod write_error;
 
-use std::cell::Cell;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -43,7 +41,7 @@ use super::step::entry;
 use super::step::locks::Mode;
 use super::trace::{self, Step};
 use super::vetted::Vetted;
-use super::{Coordinator, Finished, Started, Task, WriteCommand};
+use super::{Coordinator, Finished, Started, Task, WriteCommand, former_scripts};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::Dot;
@@ -107,14 +105,11 @@ impl Coordinator {
         task: Task,
         command: WriteCommand,
     ) -> Started {
-        let again = task.idempotency_id.is_some_and(|idempotency_id| {
-            idempotency_id.again || self.idempotent_writes.know(idempotency_id.number)
-        });
         // Other owners of the partition coordinate while the region's only owner is not ready, so
         // strict writes need a term even there.
         let needs_term =
             || view.ring.owners(region.partition).len() > 1 && self.quorums.write(&task, 1).strict;
-        if view.is_sole(region) && !again && !needs_term() {
+        if view.is_sole(region) && !needs_term() {
             return self.write_alone(region, &task, command);
         }
         let replica_slots = view.replica_slots(region);
@@ -130,12 +125,7 @@ impl Coordinator {
             Ok(entered) => entered,
             Err(overloaded) => return Started::Done(overloaded),
         };
-        let insists = if task.quorum.insists {
-            self.timeout * idempotency::TIMEOUTS
-        } else {
-            Duration::ZERO
-        };
-        let deadline = Instant::now() + insists.max(self.timeout_for(&task.args));
+        let deadline = Instant::now() + self.timeout_for(&task.args);
         let writing = Writing {
             region,
             task,
@@ -148,10 +138,9 @@ impl Coordinator {
             _entered: entered,
             _pinned: self.syncs.pin(&[region]),
         };
-        let hears = again
-            || need.strict
-                && (self.terms.has_unheard(region.partition)
-                    || self.has_siblings(region, &writing.task));
+        let hears = need.strict
+            && (self.terms.has_unheard(region.partition)
+                || self.has_siblings(region, &writing.task));
         let authoritative = self
             .terms
             .authoritative_in(view, region)
@@ -242,8 +231,6 @@ impl Coordinator {
                 Started::Done(reported(Finished::done(reply, None)))
             }
             Ok((reply, Some(commit))) => {
-                self.idempotent_writes
-                    .note(idempotency::answered(task.idempotency_id, &reply).as_deref());
                 trace::note(Step::Tells(0));
                 self.tell_of(noted);
                 let finished = reported(Finished::done(reply, Some((region, commit.last))));
@@ -281,12 +268,6 @@ impl Coordinator {
         if has_script && let Err(why) = Box::pin(self.pull_for_script(&writing)).await {
             return self.too_few(why);
         }
-        match self.done_before(&writing).await {
-            Ok(None) => {}
-            Ok(Some(reply)) => return self.found(writing, Ok(reply), term).await,
-            // The sender tries again until it gets an answer, or gives up.
-            Err(why) => return Finished::not_done(why),
-        }
         let keys = entry::key_ids(&writing.task);
         let Some(guard) = entry::lock(&self, keys, Mode::Exclusive, writing.deadline).await else {
             return Finished::not_done(entry::LOCKED);
@@ -309,35 +290,6 @@ impl Coordinator {
             Err(_) if !is_vetted => self.decide_again(writing).await,
             Err(error) => self.found(writing, Err(error), term).await,
         }
-    }
-
-    /// The reply to an idempotent write that was done before, after fetching its rows from the node
-    /// that remembers it. The write is evaluated only if there is none.
-    async fn done_before(self: &Arc<Self>, writing: &Writing) -> Result<Option<Reply>, WriteError> {
-        let Some(id) = writing.task.idempotency_id else {
-            return Ok(None);
-        };
-        let view = self.view.load_full();
-        let region = writing.region;
-        let Some((node, reply)) = self.idempotent_writes.find_reply(&view, region, id).await?
-        else {
-            return Ok(None);
-        };
-        if node == view.me {
-            return Ok(Some(reply));
-        }
-        let rows = self.rows_of(region, &writing.task);
-        let asking = Asking {
-            others: 1,
-            candidates: [node].into_iter().collect(),
-            timeout: self.timeout / 4,
-            repairs: false,
-        };
-        let heard = self.hear_rows(region, &rows, &asking).await?;
-        if heard.is_empty() {
-            return Err(WriteError::WitnessSilent);
-        }
-        Ok(Some(reply))
     }
 
     /// Whether this node's actor is its own beyond doubt.
@@ -528,13 +480,11 @@ impl Coordinator {
             exact: self.is_exact(writing),
         };
         let mut noted = Noted::default();
-        let said = Cell::new(None);
         let replicate = |delta, conditional| {
             let delta = Delta {
-                answered: said.take(),
+                answered: writing.task.idempotency_id.map(former_scripts::tag),
                 ..delta
             };
-            self.idempotent_writes.note(delta.answered.as_deref());
             self.replicate_to_slots(replica_slots, delta, under, conditional)
         };
         let change = |call: &Call, draft: &mut Draft| {
@@ -544,12 +494,6 @@ impl Coordinator {
             });
             self.mark_removals(draft);
             trace::note(Step::Evaluated);
-            said.set(
-                answer
-                    .as_ref()
-                    .ok()
-                    .and_then(|reply| idempotency::answered(writing.task.idempotency_id, reply)),
-            );
             answer
         };
         let (reply, commit) =

@@ -182,8 +182,6 @@ impl Coordinator {
             // A client's context says what a PUT replaces, whatever else is there: siblings are its
             // answer, and a client that has seen what it wrote must be able to name it.
             _ if names_its_context(writing) => Judgement::Stands,
-            // The sender may have retried elsewhere, and been told that the write was done.
-            _ if writing.abandoned && writing.task.idempotency_id.is_some() => Judgement::Stands,
             // The replica that reported the conflict had no version unknown to the evaluation: it
             // is a future owner with a stale row. Any change to the attempt since then came from
             // later commands on this node.

@@ -33,11 +33,6 @@ pub enum WriteError {
     #[error("the other replicas took too long")]
     SlowTakeover,
 
-    #[error("too few replicas know whether it was done")]
-    FewRecall,
-    #[error("who has heard of it does not answer")]
-    WitnessSilent,
-
     #[error("{have} of {need} replicas acknowledged it in time")]
     FewAcks { have: usize, need: usize },
     #[error("{have} of {need} replicas, in {zones}, acknowledged it in time")]

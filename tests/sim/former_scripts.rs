@@ -1,0 +1,86 @@
+//! What a node of 0.2.0 is answered while it runs a script command by command.
+
+use redynamo::base::id::Db;
+use redynamo::commands::core::outcome::{CommandOutcome, Uncertainty};
+use redynamo::commands::core::session::Quorum;
+use redynamo::peer::{FailoverLog, FailoverUpdate, IdempotencyId, Request, Response};
+use redynamo::resp::Reply;
+
+use super::scenarios::{coordinated_by, send, started, unfenced};
+use super::simulate;
+
+fn increment(key: &str, again: bool) -> Request {
+    Request::Execute {
+        step: Default::default(),
+        hops: 1,
+        db: Db(0),
+        quorum: Quorum::default(),
+        args: vec!["INCR".into(), key.to_owned().into()],
+        idempotency_id: Some(IdempotencyId { number: 7, again }),
+        until_ms: None,
+    }
+}
+
+fn is_unknown(reply: &Reply) -> bool {
+    CommandOutcome::of_released(reply) == CommandOutcome::Unknown(Uncertainty::Unconfirmed)
+}
+
+#[test]
+fn a_resent_write_is_unknown_at_every_node_and_is_not_repeated() {
+    simulate(async {
+        let world = started(unfenced(3, 3, 8), 1).await;
+        let key = coordinated_by(&world, 0).next().unwrap();
+        let ask = |at, request| {
+            world
+                .node(at)
+                .unwrap()
+                .0
+                .answer(world.id((at + 1) % 3), request)
+        };
+        ask(0, increment(&key, false)).await;
+        for at in 0..3 {
+            for request in [increment(&key, true), Request::IdempotencyId(7)] {
+                let answer = ask(at, request).await;
+                assert!(
+                    matches!(&answer, Response::Reply { reply, .. } if is_unknown(reply)),
+                    "{answer:?}"
+                );
+            }
+        }
+        assert_eq!(
+            send(&world, 1, &format!("GET {key}")).await,
+            Reply::bulk("1")
+        );
+        world.end();
+    });
+}
+
+#[test]
+fn a_node_is_no_standby_and_runs_no_script_that_has_one() {
+    simulate(async {
+        let world = started(unfenced(2, 2, 8), 1).await;
+        let node = world.node(0).unwrap().0;
+        let ask = |update| node.answer(world.id(1), Request::FailoverLog(update));
+        let log = FailoverLog {
+            number: 7,
+            db: Db(0),
+            quorum: Quorum::default(),
+            args: vec!["EVAL".into(), "return 1".into(), "0".into()],
+            caller: None,
+        };
+        let made = ask(FailoverUpdate::Made(log, "".into())).await;
+        assert!(matches!(made, Response::Done), "{made:?}");
+        let runs = ask(FailoverUpdate::Runs(7)).await;
+        assert!(
+            matches!(
+                runs,
+                Response::Reply {
+                    reply: Reply::Int(0),
+                    ..
+                }
+            ),
+            "{runs:?}"
+        );
+        world.end();
+    });
+}
