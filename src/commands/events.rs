@@ -191,14 +191,14 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                     add(Classes::GENERIC, from.into());
                     return events;
                 }
-                Some(Events::Step) => return events,
+                Some(Events::Inner) => return events,
                 Some(Events::Edits(_) | Events::Computed(_)) => true,
                 Some(
                     Events::Writes(_)
                     | Events::WritesList(_)
                     | Events::Amends(_)
                     | Events::Expiry
-                    | Events::StoringStep,
+                    | Events::StoringInner,
                 )
                 | None => false,
             };
@@ -218,7 +218,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(Events::Moves(_, to)) => add(Classes::GENERIC, to.into()),
                 Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
-                Some(Events::Step | Events::StoringStep) => {}
+                Some(Events::Inner | Events::StoringInner) => {}
                 _ if spec.has(Mark::MayAddNothing) && became.looks_as_before(now) => {}
                 Some(
                     Events::Writes(_)

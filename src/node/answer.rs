@@ -27,7 +27,7 @@ use crate::env::blocking;
 use crate::peer::StepOptions;
 use crate::peer::{FeedStep, IdempotencyId, Leased, PeerRefusal, Request, Response};
 use crate::replica::{Described, rows_said};
-use crate::replication::multi_key::element_export;
+use crate::replication::key_by_key::element_export;
 use crate::replication::repair::throttle::{Work, to_read};
 use crate::replication::step::StepState;
 use crate::replication::trace::{Trace, fold};

@@ -31,7 +31,9 @@ impl Coordinator {
         task: &Task,
         key: Bytes,
     ) -> Result<Option<Dumped>, Finished> {
-        let done = self.step(task, task.db, ".DUMP", vec![key.clone()]).await?;
+        let done = self
+            .run_internal(task, task.db, ".DUMP", vec![key.clone()])
+            .await?;
         match items(&done.reply) {
             [
                 Reply::Bulk(payload),
@@ -55,7 +57,7 @@ impl Coordinator {
         dumped: &Dumped,
     ) -> Result<Option<Finished>, Finished> {
         let done = self
-            .step(
+            .run_internal(
                 task,
                 task.db,
                 ".DELIF",

@@ -20,6 +20,7 @@ mod detour;
 pub mod export;
 mod finished;
 pub mod former_scripts;
+pub mod key_by_key;
 mod large;
 pub mod lease;
 pub mod load;
@@ -285,14 +286,14 @@ impl Coordinator {
         )
     }
 
-    /// Lets a command of several steps go on to its end, even if the client that asked for it leaves in between.
+    /// Lets a command of several parts go on to its end, even if the client that asked for it leaves in between.
     pub fn detached(
         &self,
-        steps: impl Future<Output = Finished> + Send + 'static,
+        work: impl Future<Output = Finished> + Send + 'static,
     ) -> BoxFuture<'static, Finished> {
         let (done, wait) = tokio::sync::oneshot::channel();
         self.env.spawn(Box::pin(async move {
-            let _ = done.send(steps.await);
+            let _ = done.send(work.await);
         }));
         Box::pin(async move {
             wait.await

@@ -52,7 +52,7 @@ impl Coordinator {
     fn start_across(self: &Arc<Self>, task: Task, regions: KeyRegions) -> Started {
         let this = self.clone();
         self.start_step(task, ClientMode::Standalone, move |task| {
-            this.start_scatter(task, &regions)
+            this.start_key_by_key(task, &regions)
         })
     }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::range::{Span, Unit};
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
@@ -74,7 +74,7 @@ pub const TABLE: &[Spec] = &[
     })
     .access(&[&["OW", "update"], &["RO", "access"]])
     .events(Events::Writes("set"))
-    .steps(Steps::BitOperation),
+    .key_by_key(KeyByKey::BitOperation),
     write(
         "BITFIELD",
         "key [GET encoding offset | [OVERFLOW <WRAP | SAT | FAIL>] <SET encoding offset value | \

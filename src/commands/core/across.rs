@@ -1,4 +1,4 @@
-//! How a command runs when its keys lie in several partitions.
+//! How a command runs when its keys lie in several partitions and it cannot be a step.
 
 use crate::base::kind::Kind;
 
@@ -34,9 +34,9 @@ pub enum Operation {
     Diff,
 }
 
-/// The single-key steps that make up a command which is [`Across::Gather`].
+/// The single-key commands that make up a command which is [`Across::Gather`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Steps {
+pub enum KeyByKey {
     /// It has one key, is split, or does not run over rows.
     None,
     /// Fetches all keys, and runs the handler over the copies. The default for reads.

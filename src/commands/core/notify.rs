@@ -29,10 +29,10 @@ pub enum Events {
     Moves(&'static str, &'static str),
     /// `expire` or `persist`.
     Expiry,
-    /// It is a step of another command, whose coordinator sends the events.
-    Step,
-    /// Like `Step`, but it sends `del`: only the key's node knows that there was a key.
-    StoringStep,
+    /// It is a part of another command, whose coordinator sends the events.
+    Inner,
+    /// Like `Inner`, but it sends `del`: only the key's node knows that there was a key.
+    StoringInner,
 }
 
 /// Whether a collection has more elements than before the change, fewer, or as many.

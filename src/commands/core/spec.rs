@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::across::Steps;
+use super::across::KeyByKey;
 pub use super::across::{Across, Combine};
 use super::call::Call;
 use super::errors::{Answer, CommandError};
@@ -61,8 +61,8 @@ pub struct Spec {
     pub internal: bool,
     /// How the command blocks; `None` if it never does.
     pub waits: Option<&'static Waits>,
-    /// Whether, as it was called, it looks at keys that its arguments do not name (SORT with patterns): then it is run by
-    /// steps, never over the rows of one partition. None for nearly all, which never do.
+    /// Whether, as it was called, it looks at keys that its arguments do not name (SORT with patterns): then it never
+    /// runs over the rows of one partition. None for nearly all, which never do.
     pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
     /// How a command with a [`Handler::Cluster`] runs over a draft that has its keys.
     pub in_draft: Option<fn(&Call, &mut Draft) -> Answer>,
@@ -72,8 +72,8 @@ pub struct Spec {
     pub reach: Reach,
     /// Its keyspace events. Every write over rows has them.
     pub events: Option<Events>,
-    /// Its steps for keys of several partitions.
-    pub steps: Steps,
+    /// Its fallback for keys of several partitions, where it cannot be a step.
+    pub key_by_key: KeyByKey,
     /// Its behaviour in a transaction.
     pub in_multi: InMulti,
     /// Its behaviour in a script.
@@ -475,9 +475,9 @@ impl Spec {
             only_looks: false,
             reach: Reach::None,
             events: None,
-            steps: match run {
-                Handler::Read(_) => Steps::Read,
-                _ => Steps::None,
+            key_by_key: match run {
+                Handler::Read(_) => KeyByKey::Read,
+                _ => KeyByKey::None,
             },
             in_multi: InMulti::Queued,
             in_script: InScript::Runs,
@@ -603,9 +603,9 @@ impl Spec {
         self
     }
 
-    /// Sets its steps for keys of several partitions.
-    pub const fn steps(mut self, steps: Steps) -> Spec {
-        self.steps = steps;
+    /// Sets its fallback for keys of several partitions.
+    pub const fn key_by_key(mut self, key_by_key: KeyByKey) -> Spec {
+        self.key_by_key = key_by_key;
         self
     }
 

@@ -6,7 +6,7 @@ mod keyspace;
 pub(super) mod object;
 pub mod sort;
 
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, NO_SUCH_KEY};
 use super::core::handling::InScript;
@@ -121,7 +121,7 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "update"]])
         .events(Events::Moves("rename_from", "rename_to"))
-        .steps(Steps::Rename),
+        .key_by_key(KeyByKey::Rename),
     write("RENAMENX", "key newkey", renamenx)
         .doc("Gives what a key holds another name unless that is taken.", "1.0.0", "O(1)")
         .arity(3)
@@ -129,7 +129,7 @@ pub const TABLE: &[Spec] = &[
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]])
         .events(Events::Moves("rename_from", "rename_to"))
-        .steps(Steps::RenameIfAbsent),
+        .key_by_key(KeyByKey::RenameIfAbsent),
     cluster("COPY", "source destination [DB destination-db] [REPLACE]", copy::parse_copy)
         .in_draft(copy::copy)
         .events(Events::Writes("copy_to"))
@@ -215,14 +215,14 @@ pub const TABLE: &[Spec] = &[
         .categories(SORTED)
         .reads_undeclared_keys(sort::reads_undeclared_keys)
         .events(Events::WritesList("sortstore"))
-        .steps(Steps::Sort),
+        .key_by_key(KeyByKey::Sort),
     read("SORT_RO", SORT_RO_SYNTAX, sort::sort_ro)
         .doc("Returns the elements of a list, set or sorted set in order.", "7.0.0", SORTING)
         .arity(-2)
         .flags(Flags::MOVABLEKEYS)
         .categories(SORTED)
         .reads_undeclared_keys(sort::reads_undeclared_keys)
-        .steps(Steps::Sort),
+        .key_by_key(KeyByKey::Sort),
     Spec::new("OBJECT", "", Group::Generic, Handler::Container)
         .doc("Tells how a value is kept.", "2.2.3", "Depends on the subcommand")
         .arity(-2)

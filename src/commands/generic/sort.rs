@@ -1,7 +1,7 @@
 //! SORT and SORT_RO: the elements of a list, set or sorted set in another order, or by what other keys say of them.
 //!
 //! Patterns name other keys, which may lie in any partition. Where those are not all at hand, the coordinator fetches their
-//! values (`replication/multi_key/sort.rs`) and passes them to the methods of [`Sort`].
+//! values (`replication/key_by_key/sort.rs`) and passes them to the methods of [`Sort`].
 
 use std::cmp::Ordering;
 

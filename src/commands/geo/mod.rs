@@ -6,7 +6,7 @@ mod search;
 use bytes::Bytes;
 
 use self::hash::Point;
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
@@ -56,7 +56,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::Range { first: 1, last: 2, step: 1 })
     .access(&[&["OW", "update"], &["RO", "access"]])
     .events(Events::Writes("geosearchstore"))
-    .steps(Steps::StorePlaces),
+    .key_by_key(KeyByKey::StorePlaces),
     write(
         "GEORADIUS",
         "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \
@@ -70,7 +70,7 @@ pub const TABLE: &[Spec] = &[
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
     .events(Events::Writes("georadiusstore"))
-    .steps(Steps::StorePlacesLast),
+    .key_by_key(KeyByKey::StorePlacesLast),
     write(
         "GEORADIUSBYMEMBER",
         "key member radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] \
@@ -84,7 +84,7 @@ pub const TABLE: &[Spec] = &[
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
     .events(Events::Writes("georadiusstore"))
-    .steps(Steps::StorePlacesLast),
+    .key_by_key(KeyByKey::StorePlacesLast),
     read(
         "GEORADIUS_RO",
         "key longitude latitude radius <M | KM | FT | MI> [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] \

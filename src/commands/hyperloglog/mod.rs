@@ -9,7 +9,7 @@ mod registers;
 use bytes::Bytes;
 
 use self::registers::{Encoding, Invalid, Registers};
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::handling::Mark;
@@ -57,7 +57,7 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::ALL)
         .access(&[&["RW", "access", "insert"], &["RO", "access"]])
         .events(Events::Writes("pfadd"))
-        .steps(Steps::MergeCounts),
+        .key_by_key(KeyByKey::MergeCounts),
     write("PFDEBUG", "subcommand key", pfdebug)
         .doc("Shows how a HyperLogLog is kept.", "2.8.9", "N/A")
         .arity(3)

@@ -7,7 +7,7 @@ use super::push_pop::{
 };
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::base::kind::Kind;
-use crate::commands::core::across::Steps;
+use crate::commands::core::across::KeyByKey;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::notify::Events;
@@ -30,7 +30,7 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
     .access(TAKES)
     .waits(FOR_ANY)
     .events(Events::Edits("lpop"))
-    .steps(Steps::FirstOf);
+    .key_by_key(KeyByKey::FirstOf);
 
 pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .doc(
@@ -44,7 +44,7 @@ pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
     .access(TAKES)
     .waits(FOR_ANY)
     .events(Events::Edits("rpop"))
-    .steps(Steps::FirstOf);
+    .key_by_key(KeyByKey::FirstOf);
 
 pub(super) const BLMPOP: Spec = write(
     "BLMPOP",
@@ -80,7 +80,7 @@ pub(super) const BLMPOP: Spec = write(
     },
 })
 .events(Events::Computed(super::mpop_events))
-.steps(Steps::FirstOf);
+.key_by_key(KeyByKey::FirstOf);
 
 pub(super) const BLMOVE: Spec = write(
     "BLMOVE",
@@ -98,7 +98,7 @@ pub(super) const BLMOVE: Spec = write(
 .access(MOVES)
 .waits(FOR_SOURCE)
 .events(Events::Computed(super::move_events))
-.steps(Steps::MoveElement);
+.key_by_key(KeyByKey::MoveElement);
 
 pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination timeout", brpoplpush)
     .doc(
@@ -113,7 +113,7 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
     .deprecated("6.2.0", "`BLMOVE` with the `RIGHT` and `LEFT` arguments")
     .waits(FOR_SOURCE)
     .events(Events::Computed(super::move_events))
-    .steps(Steps::MoveElement);
+    .key_by_key(KeyByKey::MoveElement);
 
 const PER_KEY: &str = "O(N), N the number of keys";
 const ALL_BUT_TIMEOUT: Keys = Keys::Range {

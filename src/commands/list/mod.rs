@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
@@ -110,7 +110,7 @@ pub const TABLE: &[Spec] = &[
     .access(TAKES)
     .waits(blocking::NEVER)
     .events(Events::Computed(mpop_events))
-    .steps(Steps::FirstOf),
+    .key_by_key(KeyByKey::FirstOf),
     write(
         "LMOVE",
         "source destination <LEFT | RIGHT> <LEFT | RIGHT>",
@@ -126,7 +126,7 @@ pub const TABLE: &[Spec] = &[
     .keys(TWO)
     .access(MOVES)
     .events(Events::Computed(move_events))
-    .steps(Steps::MoveElement),
+    .key_by_key(KeyByKey::MoveElement),
     write("RPOPLPUSH", "source destination", push_pop::rpoplpush)
         .doc(
             "Moves the last element of a list to the beginning of another.",
@@ -139,7 +139,7 @@ pub const TABLE: &[Spec] = &[
         .access(MOVES)
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
         .events(Events::Computed(move_events))
-        .steps(Steps::MoveElement),
+        .key_by_key(KeyByKey::MoveElement),
     read("LLEN", "key", inner::llen)
         .doc("Returns the number of elements of a list.", "1.0.0", "O(1)")
         .arity(2)

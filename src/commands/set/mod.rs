@@ -9,7 +9,7 @@ mod algebra;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX};
 use super::core::handling::Mark;
@@ -55,7 +55,7 @@ pub const TABLE: &[Spec] = &[
         .access(&[&["RW", "access", "delete"], &["RW", "insert"]])
         .events(Events::Computed(move_events))
         .mark(Mark::MayAddNothing)
-        .steps(Steps::MoveMember),
+        .key_by_key(KeyByKey::MoveMember),
     write("SPOP", "key [count]", spop)
         .doc(
             "Removes members at random and returns them.",
@@ -132,7 +132,7 @@ pub const TABLE: &[Spec] = &[
     .arity(-3)
     .flags(Flags::MOVABLEKEYS)
     .keys(Keys::COUNTED)
-    .steps(Steps::CountCommon(Kind::Set)),
+    .key_by_key(KeyByKey::CountCommon(Kind::Set)),
     write(
         "SINTERSTORE",
         "destination key [key ...]",
@@ -148,7 +148,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::ALL)
     .access(&[&["RW", "update"], &["RO", "access"]])
     .events(Events::Writes("sinterstore"))
-    .steps(Steps::StoreSet(Operation::Inter)),
+    .key_by_key(KeyByKey::StoreSet(Operation::Inter)),
     read("SUNION", "key [key ...]", algebra::sunion)
         .doc(
             "Returns the members that any of several sets has.",
@@ -173,7 +173,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::ALL)
     .access(STORES)
     .events(Events::Writes("sunionstore"))
-    .steps(Steps::StoreSet(Operation::Union)),
+    .key_by_key(KeyByKey::StoreSet(Operation::Union)),
     read("SDIFF", "key [key ...]", algebra::sdiff)
         .doc(
             "Returns the members of a set that no other of several has.",
@@ -198,7 +198,7 @@ pub const TABLE: &[Spec] = &[
     .keys(Keys::ALL)
     .access(STORES)
     .events(Events::Writes("sdiffstore"))
-    .steps(Steps::StoreSet(Operation::Diff)),
+    .key_by_key(KeyByKey::StoreSet(Operation::Diff)),
 ];
 
 const TWO: Keys = Keys::Range {

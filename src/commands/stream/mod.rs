@@ -21,7 +21,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::{Call, int};
 use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::core::handling::{InScript, Mark};
@@ -106,7 +106,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
         .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 1)]))
         .waits(read::FOR_ENTRIES)
-        .steps(Steps::ReadStreams)
+        .key_by_key(KeyByKey::ReadStreams)
         .in_script(InScript::RefusesBlock),
     write(
         "XREADGROUP",
@@ -125,7 +125,7 @@ pub const TABLE: &[Spec] = &[
     .waits(&read::FOR_ANYTHING)
     .events(Events::Computed(consumer_events))
     .mark(Mark::Bookkeeping)
-    .steps(Steps::ReadStreams)
+    .key_by_key(KeyByKey::ReadStreams)
     .in_script(InScript::RefusesBlock),
     write("XACK", "key group id [id ...]", pending::xack)
         .doc("Acknowledges entries that were delivered to a group.", "5.0.0", "O(N), N the number of ids")

@@ -14,7 +14,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub use self::set::SetAll;
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::notify::Events;
@@ -103,7 +103,7 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::PAIRS)
         .access(&[&["OW", "insert"]])
         .events(Events::Writes("set"))
-        .steps(Steps::SetAllIfNone),
+        .key_by_key(KeyByKey::SetAllIfNone),
     write(
         "MSETEX",
         "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | \
@@ -117,7 +117,7 @@ pub const TABLE: &[Spec] = &[
     .access(&[&["OW", "update"]])
     .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
     .events(Events::Writes("set"))
-    .steps(Steps::SetAllExpiring),
+    .key_by_key(KeyByKey::SetAllExpiring),
     write("DELEX", "key [IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest]", compare::delex)
         .doc("Deletes a key, if its string or digest compares as asked.", "8.4.0", "O(N), N the length compared")
         .arity(-2)

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 pub use self::index::place;
 pub use self::prefix::{Prefixed, inner_at};
-use super::core::across::Steps;
+use super::core::across::KeyByKey;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
 use super::core::spec::{Across, Handler, Keys, Spec};
 use super::{
@@ -118,17 +118,17 @@ const fn assert_complete(mut rows: &[Spec]) {
             let has_one_key = matches!(spec.keys, Keys::Range { first, last, .. } if last == first as isize)
                 && spec.reads_undeclared_keys.is_none();
             let is_split = matches!(spec.across, Across::Split(_));
-            let has_steps = !matches!(spec.steps, Steps::None | Steps::Read);
+            let has_fallback = !matches!(spec.key_by_key, KeyByKey::None | KeyByKey::Read);
             assert!(
-                has_one_key || is_split || has_steps,
-                "a write of several keys must declare .split(…) or .steps(…)"
+                has_one_key || is_split || has_fallback,
+                "a write of several keys must declare .split(…) or .key_by_key(…)"
             );
         }
-        match spec.steps {
-            Steps::FirstOf => assert!(spec.waits.is_some(), "Steps::FirstOf needs .waits(…)"),
-            Steps::Read => assert!(
+        match spec.key_by_key {
+            KeyByKey::FirstOf => assert!(spec.waits.is_some(), "KeyByKey::FirstOf needs .waits(…)"),
+            KeyByKey::Read => assert!(
                 spec.waits.is_none() && spec.reads_undeclared_keys.is_none(),
-                "a read that waits or reads undeclared keys must declare .steps(…)"
+                "a read that waits or reads undeclared keys must declare .key_by_key(…)"
             ),
             _ => {}
         }

@@ -6,7 +6,7 @@ use super::members::Scored;
 use super::pop::{Popping, pop};
 use super::table::{FOR_EACH, POPS, write};
 use crate::base::kind::Kind;
-use crate::commands::core::across::Steps;
+use crate::commands::core::across::KeyByKey;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::notify::Events;
@@ -29,7 +29,7 @@ pub(super) const BZPOPMIN: Spec = write("BZPOPMIN", "key [key ...] timeout", bzp
     .access(POPS)
     .waits(FOR_ANY)
     .events(Events::Edits("zpopmin"))
-    .steps(Steps::FirstOf);
+    .key_by_key(KeyByKey::FirstOf);
 
 pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzpopmax)
     .doc(
@@ -43,7 +43,7 @@ pub(super) const BZPOPMAX: Spec = write("BZPOPMAX", "key [key ...] timeout", bzp
     .access(POPS)
     .waits(FOR_ANY)
     .events(Events::Edits("zpopmax"))
-    .steps(Steps::FirstOf);
+    .key_by_key(KeyByKey::FirstOf);
 
 pub(super) const BZMPOP: Spec = write(
     "BZMPOP",
@@ -72,7 +72,7 @@ pub(super) const BZMPOP: Spec = write(
     alone: |call, at| counted_alone(call, 2, at),
 })
 .events(Events::Computed(super::mpop_events))
-.steps(Steps::FirstOf);
+.key_by_key(KeyByKey::FirstOf);
 
 /// Never blocks. Declared so that `ZMPOP` tries its keys in order, as the blocking commands do.
 pub(super) const NEVER: &Waits = &Waits {

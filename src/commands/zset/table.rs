@@ -4,7 +4,7 @@ use super::{
     add, algebra, blocking, pop, range, zcard, zmscore, zrank, zrem, zrevrank, zscan, zscore,
 };
 use crate::base::kind::Kind;
-use crate::commands::core::across::Steps;
+use crate::commands::core::across::KeyByKey;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::handling::Mark;
@@ -70,7 +70,7 @@ pub const TABLE: &[Spec] = &[
         .access(POPS)
         .waits(blocking::NEVER)
         .events(Events::Computed(super::mpop_events))
-        .steps(Steps::FirstOf),
+        .key_by_key(KeyByKey::FirstOf),
     blocking::BZPOPMIN,
     blocking::BZPOPMAX,
     blocking::BZMPOP,
@@ -137,7 +137,7 @@ pub const TABLE: &[Spec] = &[
         .keys(Keys::Range { first: 1, last: 2, step: 1 })
         .access(STORES)
         .events(Events::Writes("zrangestore"))
-        .steps(Steps::StoreSorted),
+        .key_by_key(KeyByKey::StoreSorted),
     read("ZRANDMEMBER", "key [count [WITHSCORES]]", pop::zrandmember)
         .doc("Returns members of a sorted set at random.", "6.2.0", "O(N), N the number of members returned")
         .arity(-2)
@@ -174,28 +174,28 @@ pub const TABLE: &[Spec] = &[
         .arity(-3)
         .flags(Flags::MOVABLEKEYS)
         .keys(Keys::COUNTED)
-        .steps(Steps::CountCommon(Kind::Zset)),
+        .key_by_key(KeyByKey::CountCommon(Kind::Zset)),
     store(
         "ZUNIONSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Writes the members that any of several sorted sets has to a key.", "2.0.0", ALL)
     .events(Events::Writes("zunionstore"))
-    .steps(Steps::StoreSorted),
+    .key_by_key(KeyByKey::StoreSorted),
     store(
         "ZINTERSTORE",
         "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX | COUNT>]",
     )
     .doc("Writes the members that all of several sorted sets have to a key.", "2.0.0", SMALLEST)
     .events(Events::Writes("zinterstore"))
-    .steps(Steps::StoreSorted),
+    .key_by_key(KeyByKey::StoreSorted),
     store("ZDIFFSTORE", "destination numkeys key [key ...]").doc(
         "Writes the members of a sorted set that no other of several has to a key.",
         "6.2.0",
         SMALLEST,
     )
     .events(Events::Writes("zdiffstore"))
-    .steps(Steps::StoreSorted),
+    .key_by_key(KeyByKey::StoreSorted),
 ];
 
 pub(super) const FOR_EACH: &str = "O(N), N the number of members named or returned";

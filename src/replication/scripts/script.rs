@@ -50,7 +50,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
     Handler::Write(eval),
 )
 .arity(-7)
-.events(Events::Step)
+.events(Events::Inner)
 .keys(Keys::Found(keys, &[KeySearch::Unknown]))];
 
 /// Whether a command is a script.

@@ -45,7 +45,7 @@ pub(in crate::replication) static INTERNAL: [Spec; 2] = [
         Handler::Write(exec),
     )
     .arity(-2)
-    .events(Events::Step)
+    .events(Events::Inner)
     .keys(Keys::Found(keys, &[KeySearch::Unknown])),
     Spec::new(".SEEN", "key", Group::Transactions, Handler::Read(seen))
         .arity(2)

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::element_export::{self, internal};
 use super::Gathered;
+use super::element_export::{self, internal};
 use crate::base::id::Db;
 use crate::causality::Cell;
 use crate::commands::core::session::Quorum;
@@ -18,7 +18,7 @@ impl Coordinator {
     /// Writes a key as its rows say, unless it exists. Whether it was written; `None` if they say that it has ended.
     ///
     /// # Errors
-    /// The step that failed. A part of a collection may be there then.
+    /// The write that failed. A part of a collection may be there then.
     pub async fn write_anew(
         self: &Arc<Self>,
         db: Db,
@@ -65,7 +65,7 @@ impl Coordinator {
                 std::mem::replace(&mut ends, "-".into()),
                 text.into(),
             ];
-            self.step(
+            self.run_internal(
                 task,
                 task.db,
                 ".FILL",

@@ -30,7 +30,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(migrate::delete_if),
     )
     .arity(3)
-    .events(Events::Step)
+    .events(Events::Inner)
     .keys(Keys::FIRST),
     Spec::new(".IMAGE", "key", Group::Dynamo, Handler::Read(image))
         .arity(2)
@@ -50,7 +50,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(put),
     )
     .arity(-3)
-    .events(Events::Step)
+    .events(Events::Inner)
     .keys(Keys::FIRST),
     Spec::new(
         ".FILL",
@@ -59,7 +59,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(fill),
     )
     .arity(-5)
-    .events(Events::StoringStep)
+    .events(Events::StoringInner)
     .keys(Keys::FIRST),
     Spec::new(
         ".PFMERGE",
@@ -68,7 +68,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(hyperloglog::merge_given),
     )
     .arity(3)
-    .events(Events::Step)
+    .events(Events::Inner)
     .keys(Keys::FIRST),
     Spec::new(
         ".REMOVE",
@@ -77,7 +77,7 @@ static INTERNAL: [Spec; 8] = [
         Handler::Write(remove),
     )
     .arity(3)
-    .events(Events::Step)
+    .events(Events::Inner)
     .keys(Keys::FIRST),
 ];
 

@@ -1,26 +1,32 @@
-//! Commands that need keys of several regions, or databases, at one place: RENAME, COPY, MOVE, MSETNX, LCS, BITOP,
-//! PFMERGE, and those of several sets.
+//! The fallback for a command over several regions that cannot be a [step](super::step): a node of 0.2.0 is a member, or the
+//! command is too large for `maxmemory`.
 //!
-//! Each step is a command of one key at that key's coordinator, so each key is exact and each step is acknowledged as
-//! any write is. Together they are not atomic: what is copied is there before its source goes, and the source goes by the
-//! dots that were read, so that a write which came in between stays.
+//! It becomes commands of one region each, which are not atomic together. A copy is written before its source is removed,
+//! and the source is removed by the dots that were read, so a write that came in between stays.
+//!
+//! Scripts and transactions fall back beside a node of 0.2.0 too, and when they call a command such as `KEYS`: see
+//! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
 
 mod anew;
+pub mod element_export;
 mod intersection;
+mod lists;
 mod set_all;
+mod sort;
+mod split;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::element_export::{self, KeyOutline, internal, read_of};
+use self::element_export::{KeyOutline, internal, read_of};
 use crate::base::headroom::{Growth, HEADROOM};
-use crate::base::id::Db;
+use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Clock, Dot, Moment, Payload, Stamp, Value, Version};
-use crate::commands::core::across::Steps;
+use crate::commands::core::across::{Across, KeyByKey};
 use crate::commands::core::errors::{NO_SUCH_KEY, SYNTAX, WRONG_TYPE};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
@@ -33,14 +39,30 @@ use crate::model::look::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
-use crate::replication::{Coordinator, Finished, Task, Wrote, arguments};
+use crate::replication::{Coordinator, Finished, Started, Task, Wrote, arguments};
 use crate::resp::Reply;
 
 /// What a gathered row takes, beside its name and value.
 const GATHERED_ROW_BYTES: usize = 320;
 
 impl Coordinator {
-    pub(in crate::replication) async fn run_steps(self: &Arc<Self>, task: Task) -> Finished {
+    /// Starts a command of several regions; `regions` are those of its keys in turn.
+    pub(super) fn start_key_by_key(self: &Arc<Self>, task: Task, regions: &[Region]) -> Started {
+        if task.quorum.report {
+            return Started::Done(
+                Reply::error("ERR REPORT is for commands whose keys lie in one partition").into(),
+            );
+        }
+        let (this, regions) = (self.clone(), regions.to_vec());
+        Started::Later(self.detached(async move {
+            match task.spec.across {
+                Across::Split(combine) => this.run_split(task, &regions, combine).await,
+                Across::Gather => this.run_gathering(task).await,
+            }
+        }))
+    }
+
+    async fn run_gathering(self: &Arc<Self>, task: Task) -> Finished {
         if let Some(waits) = task.spec.waits
             && let Err(error) = (waits.timeout)(&Call {
                 spec: task.spec,
@@ -49,32 +71,32 @@ impl Coordinator {
         {
             return error.into();
         }
-        let done = match task.spec.steps {
-            Steps::Rename => self.rename(&task, false).await,
-            Steps::RenameIfAbsent => self.rename(&task, true).await,
-            Steps::SetAllIfNone => self.set_all_if_none(&task).await,
-            Steps::SetAllExpiring => self.set_all_expiring(&task).await,
-            Steps::MoveMember => self.move_member(&task).await,
-            Steps::StoreSet(operation) => self.store_combined(&task, operation).await,
-            Steps::CountCommon(kind) => self.count_common(&task, kind).await,
-            Steps::StoreSorted => {
+        let done = match task.spec.key_by_key {
+            KeyByKey::Rename => self.rename(&task, false).await,
+            KeyByKey::RenameIfAbsent => self.rename(&task, true).await,
+            KeyByKey::SetAllIfNone => self.set_all_if_none(&task).await,
+            KeyByKey::SetAllExpiring => self.set_all_expiring(&task).await,
+            KeyByKey::MoveMember => self.move_member(&task).await,
+            KeyByKey::StoreSet(operation) => self.store_combined(&task, operation).await,
+            KeyByKey::CountCommon(kind) => self.count_common(&task, kind).await,
+            KeyByKey::StoreSorted => {
                 self.store_scored(&task, |call, view| zset::to_store(call, view))
                     .await
             }
-            Steps::StorePlaces | Steps::StorePlacesLast => {
+            KeyByKey::StorePlaces | KeyByKey::StorePlacesLast => {
                 self.store_scored(&task, |call, view| geo::to_store(call, view))
                     .await
             }
-            Steps::BitOperation => self.bit_operation(&task).await,
-            Steps::MergeCounts => self.merge_counts(&task).await,
-            Steps::Sort => self.sort(&task).await,
-            Steps::MoveElement => self.move_between(&task).await,
-            Steps::ReadStreams => self.read_streams(&task).await,
-            Steps::FirstOf if let Some(waits) = task.spec.waits => {
+            KeyByKey::BitOperation => self.bit_operation(&task).await,
+            KeyByKey::MergeCounts => self.merge_counts(&task).await,
+            KeyByKey::Sort => self.sort(&task).await,
+            KeyByKey::MoveElement => self.move_between(&task).await,
+            KeyByKey::ReadStreams => self.read_streams(&task).await,
+            KeyByKey::FirstOf if let Some(waits) = task.spec.waits => {
                 self.first_of(&task, waits).await
             }
-            Steps::Read => self.read_gathered(&task).await,
-            Steps::None | Steps::FirstOf => Err(Finished::not_done(format!(
+            KeyByKey::Read => self.read_gathered(&task).await,
+            KeyByKey::None | KeyByKey::FirstOf => Err(Finished::not_done(format!(
                 "{} needs all its keys in one slot",
                 task.spec.name
             ))),
@@ -199,7 +221,7 @@ impl Coordinator {
     }
 
     /// Writes rows of a collection in place of all that a key holds.
-    pub(super) async fn store_rows(
+    async fn store_rows(
         self: &Arc<Self>,
         task: &Task,
         target: &Bytes,
@@ -207,7 +229,7 @@ impl Coordinator {
     ) -> Result<Finished, Finished> {
         let head = [target.clone(), "1".into(), "-".into(), "0".into()];
         let done = self
-            .step(
+            .run_internal(
                 task,
                 task.db,
                 ".FILL",
@@ -232,7 +254,7 @@ impl Coordinator {
             args: &task.args,
         };
         let keys: Vec<&Bytes> = self.keys_of(task).collect();
-        let is_last = task.spec.steps == Steps::StorePlacesLast;
+        let is_last = task.spec.key_by_key == KeyByKey::StorePlacesLast;
         let split = if is_last {
             keys.split_last()
         } else {
@@ -319,7 +341,7 @@ impl Coordinator {
         from: Bytes,
     ) -> Result<ExportedElements, Finished> {
         let done = self
-            .step(task, task.db, ".PARCELS", vec![key.clone(), from])
+            .run_internal(task, task.db, ".PARCELS", vec![key.clone(), from])
             .await?;
         let odd = || Finished::not_done("rows of a collection were expected");
         let Reply::Array(parts) = done.reply else {
@@ -371,7 +393,7 @@ impl Coordinator {
                 .into_iter()
                 .chain(page.iter().map(element_export::encode))
                 .collect();
-            let filled = self.step(task, db, ".FILL", args).await;
+            let filled = self.run_internal(task, db, ".FILL", args).await;
             let filled = filled
                 .map_err(|_| Finished::unknown("a part of it is there under its new name"))?;
             put.wrote.append(&filled.wrote);
@@ -425,7 +447,7 @@ impl Coordinator {
         let mut rows = self.gather_rows(task, keys.iter()).await?;
         let merged = self.over(&mut rows, task, |view| hyperloglog::merged(keys, view))?;
         let done = self
-            .step(task, task.db, ".PFMERGE", vec![arg(task, 1), merged])
+            .run_internal(task, task.db, ".PFMERGE", vec![arg(task, 1), merged])
             .await?;
         self.notify_own(task, &arg(task, 1));
         Ok(done)
@@ -492,7 +514,9 @@ impl Coordinator {
         db: Db,
         key: &Bytes,
     ) -> Result<Option<KeyOutline>, Finished> {
-        let done = self.step(task, db, ".IMAGE", vec![key.clone()]).await?;
+        let done = self
+            .run_internal(task, db, ".IMAGE", vec![key.clone()])
+            .await?;
         match done.reply {
             Reply::Nil => Ok(None),
             Reply::Array(parts) => read_of(parts)
@@ -521,7 +545,7 @@ impl Coordinator {
             args.push(data.clone());
             args.push(element_export::text_of(*deadline));
         }
-        self.step(task, db, ".PUT", args).await
+        self.run_internal(task, db, ".PUT", args).await
     }
 
     async fn remove_read(
@@ -531,7 +555,7 @@ impl Coordinator {
         read: &KeyOutline,
     ) -> Result<Finished, Finished> {
         let removed = self
-            .step(
+            .run_internal(
                 task,
                 task.db,
                 ".REMOVE",
@@ -543,8 +567,8 @@ impl Coordinator {
         })
     }
 
-    /// Runs an ordinary command at its key's coordinator, as one step.
-    pub(super) async fn plain(
+    /// Runs an ordinary command at its key's coordinator.
+    async fn plain(
         self: &Arc<Self>,
         task: &Task,
         name: &'static str,
@@ -568,7 +592,7 @@ impl Coordinator {
     }
 
     /// One internal command at its key's coordinator; an error reply ends the whole.
-    pub(in crate::replication) async fn step(
+    pub(super) async fn run_internal(
         self: &Arc<Self>,
         task: &Task,
         db: Db,
@@ -590,7 +614,7 @@ impl Coordinator {
         }
     }
 
-    pub(super) async fn run_boxed(self: &Arc<Self>, task: Task) -> Finished {
+    async fn run_boxed(self: &Arc<Self>, task: Task) -> Finished {
         Box::pin(self.run(task)).await
     }
 }

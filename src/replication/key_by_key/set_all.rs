@@ -4,19 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 
 use super::known;
 use crate::causality::expiry::Deadline;
 use crate::commands::Call;
-use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::string::SetAll;
 use crate::model::Ttl;
 use crate::replication::{Coordinator, Finished, Task, Wrote};
 use crate::resp::Reply;
-
-/// How many keys are written at a time.
-const AT_ONCE: usize = 64;
 
 impl Coordinator {
     /// MSETNX: looks at all keys first, then sets them. Exact only within one slot.
@@ -70,25 +65,15 @@ impl Coordinator {
             Ttl::Set(Deadline::At(at)) => vec!["PXAT".into(), at.to_string().into()],
             Ttl::Set(Deadline::Never) => Vec::new(),
         };
-        let mut done = Vec::new();
-        while !pairs.is_empty() && done.iter().rev().take(AT_ONCE).all(Result::is_ok) {
-            let mut sets = Vec::new();
-            while sets.len() < AT_ONCE
-                && let Some((key, value)) = pairs.pop_first()
-            {
-                sets.push(self.plain(task, "SET", [&[key, value][..], &options].concat()));
+        let mut wrote = Wrote::default();
+        for (at, (key, value)) in pairs.into_iter().enumerate() {
+            let args = [&[key, value][..], &options].concat();
+            match self.plain(task, "SET", args).await {
+                Ok(done) => wrote.append(&done.wrote),
+                Err(failed) if at == 0 => return Err(failed),
+                Err(_) => return Err(Finished::unknown("only some of the keys may have been set")),
             }
-            done.extend(join_all(sets).await);
         }
-        let is_not_done = |it: &Result<_, Finished>| matches!(it, Err(it) if matches!(it.outcome, CommandOutcome::NotDone(_)));
-        let wrote_nothing = done.iter().all(is_not_done);
-        match done.into_iter().collect::<Result<Vec<_>, _>>() {
-            Ok(all) => Ok(Finished::done(
-                Reply::Int(1),
-                all.iter().map(|it| &it.wrote).collect::<Wrote>(),
-            )),
-            Err(failed) if wrote_nothing => Err(failed),
-            Err(_) => Err(Finished::unknown("only some of the keys may have been set")),
-        }
+        Ok(Finished::done(Reply::Int(1), wrote))
     }
 }
