@@ -1,4 +1,4 @@
-//! Records the terms of strict writes, to decide which of two concurrent values stays (see
+//! Records the terms of unfenced strict writes, to decide which of two concurrent values stays (see
 //! rule 7 (terms)).
 //!
 //! A strict write is acknowledged once W owners that know no later term have it. A coordinator with
@@ -34,6 +34,9 @@ use crate::replication::{Coordinator, Task};
 
 /// Runs of writes that are remembered of a partition. One coordinator makes one, as long as nothing comes between.
 const REMEMBERED: usize = 64;
+
+/// Intervals of forgotten dots that a region keeps apart. Beyond that it adds at most one for each actor.
+const FORGOTTEN_INTERVALS: usize = 64;
 
 /// For how long an attempt may ask what became of it.
 const LOOKED_FOR: Duration = Duration::from_secs(60);
@@ -231,10 +234,10 @@ impl Remembered {
                 last,
                 ..
             } = self.runs.remove(0);
-            self.forgotten
-                .entry(db)
-                .or_default()
-                .add_interval(actor, first, last);
+            let forgotten = self.forgotten.entry(db).or_default();
+            // Dots that were never noted leave gaps between runs. To count them as forgotten only keeps siblings.
+            let is_full = forgotten.len_intervals() >= FORGOTTEN_INTERVALS;
+            forgotten.add_interval(actor, if is_full { 1 } else { first }, last);
         }
         self.runs.push(Run {
             db,
@@ -458,6 +461,25 @@ impl Coordinator {
             Told::Forgotten
         } else {
             Told::TooFew
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn writes_with_gaps_between_their_dots_take_bounded_memory() {
+        let mut remembered = Remembered::default();
+        let dots = || (1..5_000).map(|n| Dot::new(ActorId(n % 3), 2 * n));
+        dots().for_each(|dot| remembered.note(Db(0), dot, FOUNDERS));
+        let forgotten = &remembered.forgotten[&Db(0)];
+        assert!(forgotten.len_intervals() <= FORGOTTEN_INTERVALS + 3);
+        assert_eq!(remembered.runs.len(), REMEMBERED);
+        for dot in dots() {
+            let is_known = remembered.runs.iter().any(|run| run.holds(dot));
+            assert_ne!(is_known, forgotten.contains(dot), "{dot:?}");
         }
     }
 }
