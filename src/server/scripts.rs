@@ -93,19 +93,15 @@ impl Server {
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
-    /// The command that runs a script inside a transaction; `None` if the script is refused or unknown.
+    /// The command that runs a script inside a transaction, or the error if the script is refused or unknown.
     pub(super) async fn held_script(
         self: &Arc<Self>,
         node: &Arc<Node>,
         session: &Session,
-        spec: &'static Spec,
+        called: ScriptCall,
         args: &Arguments,
-    ) -> Option<Arguments> {
-        let Handler::Script(run) = spec.run else {
-            return None;
-        };
-        let called = run(&Call { spec, args }).ok()?;
-        let found = node.coordinator.find_script(&called.script).await.ok()?;
+    ) -> Result<Arguments, Reply> {
+        let found = node.coordinator.find_script(&called.script).await?;
         let (server, node, args) = (self.clone(), node.clone(), args.clone());
         let calling = Calling {
             server,
@@ -116,8 +112,10 @@ impl Server {
             quorum: session.quorum,
         };
         let place = calling.keys().first().cloned().unwrap_or_default();
-        let may_run = calling.refusal(session).is_none();
-        may_run.then(|| calling.task(session, &place).args)
+        match calling.refusal(session) {
+            Some(refused) => Err(refused),
+            None => Ok(calling.task(session, &place).args),
+        }
     }
 }
 

@@ -93,6 +93,57 @@ fn transfers_between_accounts_never_change_their_sum() {
 
 /// Each script locks its regions in another order, so they have to start over rather than wait for each other.
 #[test]
+fn commands_without_keys_leave_a_transaction_atomic() {
+    const BETWEEN: [&str; 9] = [
+        "WAIT 0 0",
+        "WAITAOF 0 0 0",
+        "SCRIPT EXISTS none",
+        "FUNCTION LIST",
+        "HELLO 2",
+        "ACL WHOAMI",
+        "PUBSUB NUMPAT",
+        "EVALSHA 0000000000000000000000000000000000000000 0",
+        "FCALL none 0",
+    ];
+    const LAST: [&str; 2] = ["AUTH default any", "ACL DELUSER nobody"];
+    for nodes in [1, 3] {
+        contend(&Cluster::of(nodes, &[]), |wire, rng| {
+            let between = BETWEEN[rng.below(BETWEEN.len() as u64) as usize];
+            let last = LAST[rng.below(LAST.len() as u64) as usize];
+            let replies = exec(wire, &["INCR a", between, "INCR b", last]);
+            assert_eq!(
+                replies.items()[0].int(),
+                replies.items()[2].int(),
+                "{between}, {last}"
+            );
+        });
+    }
+}
+
+#[test]
+fn a_transaction_uses_the_scripts_and_rights_that_it_has_changed() {
+    let cluster = Cluster::of(1, &[]);
+    let wire = &mut cluster.nodes[0].wire();
+    let call = &format!("EVALSHA {} 0", redynamo::base::sha1::sha1_hex(b"return(7)"));
+    let early = exec(wire, &["INCR a", call, "SCRIPT LOAD return(7)"]);
+    assert!(early.items()[1].error().starts_with("NOSCRIPT"));
+    let flushed = exec(wire, &["INCR a", "SCRIPT FLUSH", call]);
+    assert!(flushed.items()[2].error().starts_with("NOSCRIPT"));
+    let loaded = exec(wire, &["INCR a", "SCRIPT LOAD return(7)", call]);
+    assert_eq!(loaded.items()[2], Value::Int(7));
+    wire.say("ACL SETUSER keyless on >pw +@all");
+    for change in [
+        "AUTH keyless pw",
+        "HELLO 2 auth keyless pw",
+        "ACL SETUSER default resetkeys",
+    ] {
+        let replies = exec(&mut cluster.nodes[0].wire(), &["GET a", change, "INCR a"]);
+        assert_eq!(replies.items()[0], "3".into(), "{change}");
+        assert!(replies.items()[2].error().starts_with("NOPERM"), "{change}");
+    }
+}
+
+#[test]
 fn scripts_with_undeclared_keys_in_two_databases_are_isolated_and_run_once() {
     const SCRIPT: &str = "
         redis.call('TIME')

@@ -22,8 +22,8 @@ pub enum Mark {
     WhileStarting,
     /// With one argument it logs in as `default`.
     Authenticates,
-    /// It may read or change users.
-    AboutUsers,
+    /// It may change users.
+    ChangesUsers,
     /// It begins a pause, so it waits for the end of one.
     Pauses,
     /// It resets the connection, which ends `MONITOR`.

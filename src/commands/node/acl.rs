@@ -27,6 +27,7 @@ pub static TABLE: &[Spec] = &[
     )
     .arity(-3)
     .flags(Flags::ADMIN)
+    .mark(Mark::ChangesUsers)
     .doc(
         "Removes users on all nodes, and ends their connections.",
         "6.0.0",
@@ -56,9 +57,7 @@ pub static TABLE: &[Spec] = &[
         "6.0.0",
         "O(N). Where N is the number of password, command and pattern rules that the user has.",
     ),
-    help::spec("ACL", Group::Server, "6.0.0")
-        .mark(Mark::AboutUsers)
-        .secrets(Secrets::From(2)),
+    help::spec("ACL", Group::Server, "6.0.0").secrets(Secrets::From(2)),
     sub("LIST", "", |call, session, host| {
         host.acl(AclCommand::List, call, session)
     })
@@ -66,6 +65,7 @@ pub static TABLE: &[Spec] = &[
     .doc("Describes all users.", "6.0.0", PER_USER),
     new("LOAD", "", Handler::Session(load))
         .flags(Flags::ADMIN)
+        .mark(Mark::ChangesUsers)
         .doc(
             "Replaces the users of all nodes by those in this node's ACL file.",
             "6.0.0",
@@ -96,6 +96,7 @@ pub static TABLE: &[Spec] = &[
     )
     .arity(-3)
     .flags(Flags::ADMIN)
+    .mark(Mark::ChangesUsers)
     .doc(
         "Makes or changes a user, on all nodes.",
         "6.0.0",
@@ -125,7 +126,6 @@ const fn sub(
 const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("ACL")
-        .mark(Mark::AboutUsers)
         .secrets(Secrets::From(2))
         .arity(2)
         .flags(Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE))

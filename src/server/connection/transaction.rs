@@ -1,7 +1,7 @@
 //! A connection between MULTI and EXEC: what it sends is queued, then run.
 //!
 //! Where the cluster takes steps, or all keys lie in one region, what reads and writes them runs as one
-//! command; what concerns only the connection or this node (PING, SELECT, PUBLISH) is done here
+//! command; what concerns no key (PING, SELECT, PUBLISH, WAIT) is done here
 //! once that is done, so that a subscriber that is told of the change finds it. Otherwise
 //! everything runs in order, as a pipeline does.
 //!
@@ -21,10 +21,10 @@ use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::cluster::OUTCOMES;
 use crate::commands::core::errors::miscounted;
-use crate::commands::core::handling::{InMulti, Mark};
+use crate::commands::core::handling::{InMulti, InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Quorum};
-use crate::commands::core::spec::{Flags, Handler};
+use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::node::Node;
@@ -49,8 +49,8 @@ pub(super) struct Queued {
     args: Arguments,
     /// The database that it will run in.
     db: Db,
-    /// For a script: the command that runs it in the transaction's draft, if that is possible.
-    held: Option<Arguments>,
+    /// For a script: the command that runs it in the transaction's draft, or the error if it is refused or unknown.
+    held: Option<Result<Arguments, Reply>>,
     /// The user has lost the right to it since it was queued: it is refused in its turn, and the others run.
     denied: bool,
 }
@@ -59,7 +59,8 @@ impl Queued {
     /// Whether it runs over rows. `DEBUG` needs the connection's permission first.
     fn is_data(&self) -> bool {
         let uses_rows = matches!(self.spec.in_step(), Handler::Read(_) | Handler::Write(_));
-        !self.denied && (self.held.is_some() || uses_rows && !self.spec.has(Mark::Debugs))
+        !self.denied
+            && (matches!(self.held, Some(Ok(_))) || uses_rows && !self.spec.has(Mark::Debugs))
     }
 
     /// Whether its arguments name keys, and all that a plain command uses.
@@ -77,12 +78,39 @@ impl Queued {
     }
 
     fn data(&self) -> &Arguments {
-        self.held.as_ref().unwrap_or(&self.args)
+        match &self.held {
+            Some(Ok(held)) => held,
+            _ => &self.args,
+        }
     }
 
-    /// Whether it is done on the connection or on this node, at once.
-    fn is_local(&self) -> bool {
-        self.denied || matches!(self.spec.run, Handler::Session(_) | Handler::Node(_))
+    /// Whether it uses no key, and so can run after the commands that do.
+    fn can_wait(&self) -> bool {
+        self.denied
+            || match self.spec.run {
+                Handler::Session(_) | Handler::Node(_) => true,
+                Handler::Script(_) => matches!(self.held, Some(Err(_))),
+                Handler::Cluster(_) => {
+                    matches!(self.spec.group, Group::Scripting | Group::PubSub)
+                        || matches!(self.spec.in_script, InScript::DoesNotWait(_))
+                }
+                _ => false,
+            }
+    }
+
+    /// Whether it logs in (`AUTH`, `HELLO … AUTH`) or changes users.
+    fn changes_rights(&self) -> bool {
+        let says_auth = || {
+            self.args
+                .iter()
+                .any(|arg| arg.eq_ignore_ascii_case(b"AUTH"))
+        };
+        self.spec.has(Mark::ChangesUsers) || self.spec.flags.has(Flags::NO_AUTH) && says_auth()
+    }
+
+    /// Whether it is a subcommand of `SCRIPT` or `FUNCTION`.
+    fn manages_scripts(&self) -> bool {
+        self.spec.group == Group::Scripting && matches!(self.spec.run, Handler::Cluster(_))
     }
 
     fn keys(&self) -> impl Iterator<Item = (Db, &bytes::Bytes)> {
@@ -272,18 +300,19 @@ impl Connection {
 
     /// Prepares queued scripts to run in the transaction's draft.
     async fn hold_scripts(&mut self, node: &Arc<Node>, queue: &mut [Queued]) {
-        for queued in queue
-            .iter_mut()
-            .filter(|queued| !queued.denied && matches!(queued.spec.run, Handler::Script(_)))
-        {
+        for queued in queue.iter_mut().filter(|queued| !queued.denied) {
+            let (spec, args) = (queued.spec, &queued.args);
+            let Handler::Script(parse) = spec.run else {
+                continue;
+            };
             let session = Session {
                 db: queued.db,
                 ..self.session.clone()
             };
-            queued.held = self
-                .server
-                .held_script(node, &session, queued.spec, &queued.args)
-                .await;
+            queued.held = Some(match parse(&Call { spec, args }) {
+                Ok(called) => self.server.held_script(node, &session, called, args).await,
+                Err(error) => Err(error.into_reply()),
+            });
         }
     }
 
@@ -356,7 +385,7 @@ impl Connection {
         Some((coordinator.start(task), keys))
     }
 
-    /// Runs the commands about the connection and this node, and puts their replies among those of the `data` commands.
+    /// Runs the commands that use no key, and puts their replies among those of the `data` commands.
     async fn with_local_replies(
         &mut self,
         node: &Arc<Node>,
@@ -366,6 +395,8 @@ impl Connection {
         let Reply::Array(replies) = data.reply else {
             return data;
         };
+        // A queued WAIT counts the replicas of these writes.
+        self.wrote.note(&data.wrote, self.is_alone);
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
@@ -375,6 +406,9 @@ impl Connection {
                     .stats
                     .ran(queued.spec, Duration::ZERO, reply.is_error());
                 reply
+            } else if let Some(Err(refused)) = queued.held {
+                self.server.stats.ran(queued.spec, Duration::ZERO, true);
+                refused
             } else {
                 self.run_queued(node, queued).await.0.reply
             });
@@ -456,6 +490,7 @@ impl Connection {
             self.server
                 .start(node, &mut self.session, Ok(spec), queued.args, &self.wrote);
         let (finished, ticket) = finished(started).await;
+        self.wrote.note(&finished.wrote, self.is_alone);
         self.server
             .stats
             .ran(spec, began.elapsed(), finished.reply.is_error());
@@ -469,13 +504,15 @@ fn data_of(queue: &[Queued]) -> impl Iterator<Item = &Queued> {
 
 /// Whether each command either runs over rows or can wait until those have run.
 fn fits_a_draft(queue: &[Queued]) -> bool {
-    queue.iter().all(|queued| {
-        // What follows a login or a change of users is checked when its turn has come.
-        let changes_rights =
-            queued.spec.flags.has(Flags::NO_AUTH) || queued.spec.has(Mark::AboutUsers);
-        let fits = || queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES);
-        !changes_rights && (queued.is_local() || fits())
-    })
+    let fits = |queued: &Queued| {
+        queued.is_data() && queued.keys().all(|(_, key)| key.len() <= MAX_KEY_BYTES)
+    };
+    let from_first = |is: fn(&Queued) -> bool| queue.iter().skip_while(move |queued| !is(queued));
+    // Rights are checked and scripts are looked up before anything runs, so no earlier command may change the result.
+    queue.iter().all(|queued| queued.can_wait() || fits(queued))
+        && !from_first(Queued::changes_rights)
+            .any(|queued| queued.is_data() || queued.held.is_some())
+        && !from_first(Queued::manages_scripts).any(|queued| queued.held.is_some())
 }
 
 /// The region of all keys, if its coordinator can run the commands over one draft.
