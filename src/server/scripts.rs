@@ -3,8 +3,8 @@
 //! Otherwise, where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
-//! One that uses several regions runs here, and each of its commands by itself: see [`super::command_by_command`]. A script that turns out
-//! to want more than its region has done nothing by then, and is begun anew.
+//! Any other runs here, [command by command](super::command_by_command). A script that turns out to need more than its
+//! draft reaches has done nothing by then, and starts over.
 
 use std::sync::Arc;
 

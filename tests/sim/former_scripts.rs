@@ -1,10 +1,14 @@
 //! What a node of 0.2.0 is answered while it runs a script command by command.
 
+use std::sync::{Arc, Mutex};
+
+use redynamo::base::codec::Reader;
 use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::{CommandOutcome, Uncertainty};
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::{FailoverLog, FailoverUpdate, IdempotencyId, Request, Response};
 use redynamo::resp::Reply;
+use redynamo::sim::net::PendingCall;
 
 use super::scenarios::{coordinated_by, send, started, unfenced};
 use super::simulate;
@@ -81,6 +85,35 @@ fn a_node_is_no_standby_and_runs_no_script_that_has_one() {
             ),
             "{runs:?}"
         );
+        world.end();
+    });
+}
+
+/// Replicas of 0.2.0 would repeat a write whose id they have not seen.
+#[test]
+fn the_id_of_a_write_reaches_its_replicas_also_over_a_second_hop() {
+    simulate(async {
+        let world = started(unfenced(3, 3, 8), 1).await;
+        let key = coordinated_by(&world, 0).next().unwrap();
+        let tags = Arc::new(Mutex::new(Vec::new()));
+        let seen = tags.clone();
+        let intercept = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+            let changes = match &request {
+                Request::Changes(batch) => batch.changes().collect(),
+                other => vec![other.clone()],
+            };
+            let tags = changes.iter().filter_map(|it| it.delta()?.answered.clone());
+            seen.lock().unwrap().extend(tags);
+            send(&request)
+        };
+        *world.net.interceptor.lock() = Some(Arc::new(intercept));
+        let node = world.node(1).unwrap().0;
+        node.answer(world.id(2), increment(&key, false)).await;
+        let tag = tags.lock().unwrap().pop().expect("no delta has a tag");
+        assert_eq!(tag.idempotency_id, 7);
+        assert!(is_unknown(
+            &Reply::read(&mut Reader::new(tag.reply)).unwrap()
+        ));
         world.end();
     });
 }

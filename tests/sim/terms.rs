@@ -279,3 +279,29 @@ fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
         });
     }
 }
+
+#[test]
+fn only_unfenced_writes_have_their_terms_recorded() {
+    for unfenced in [false, true] {
+        simulate(async {
+            let mut config = config(3, 3, 1);
+            (config.unfenced, config.options.strict) = (unfenced, StrictDatabases::All);
+            let world = started(config, 1).await;
+            assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+            sleep(Duration::from_secs(1)).await;
+            for at in 0..3 {
+                let node = world.node(at).unwrap().0;
+                let region = node.coordinator.region_of(Db(0), b"k");
+                let cell = node
+                    .replica()
+                    .cell(region, &RowKey::head(Db(0), b"k"))
+                    .unwrap();
+                let terms = node
+                    .coordinator
+                    .written_under(region, &[cell.versions()[0].dot]);
+                assert_eq!(terms.unwrap()[0].1 != Term::NONE, unfenced, "node {at}");
+            }
+            world.end();
+        });
+    }
+}

@@ -4,6 +4,8 @@
 //! It becomes commands of one region each, which are not atomic together. A copy is written before its source is removed,
 //! and the source is removed by the dots that were read, so a write that came in between stays.
 //!
+//! `MIGRATE` and a restore with `ANEW` use the same [internal commands](element_export).
+//!
 //! Scripts and transactions fall back beside a node of 0.2.0 too, and when they call a command such as `KEYS`: see
 //! `server/command_by_command.rs`, and `exec_in_order` in `server/connection/transaction.rs`.
 
