@@ -41,7 +41,7 @@ use crate::model::look::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
-use crate::replication::{Coordinator, Finished, Started, Task, Wrote, arguments};
+use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task, Wrote, arguments};
 use crate::resp::Reply;
 
 /// What a gathered row takes, beside its name and value.
@@ -56,12 +56,19 @@ impl Coordinator {
             );
         }
         let (this, regions) = (self.clone(), regions.to_vec());
-        Started::Later(self.detached(async move {
+        // A detached command finishes although its client leaves, but is missing from `DYNAMO.TRACE`.
+        let is_long = task.spec.across == Across::Gather || task.args.len() >= MANY_ARGUMENTS;
+        let work = async move {
             match task.spec.across {
                 Across::Split(combine) => this.run_split(task, &regions, combine).await,
                 Across::Gather => this.run_gathering(task).await,
             }
-        }))
+        };
+        Started::Later(if is_long {
+            self.detached(work)
+        } else {
+            Box::pin(work)
+        })
     }
 
     async fn run_gathering(self: &Arc<Self>, task: Task) -> Finished {
