@@ -3,8 +3,8 @@
 //! Otherwise, where all its keys lie in one region it goes to their coordinator as one command; that is
 //! atomic. A script that names no keys lies where the first one does that it uses.
 //!
-//! One that uses several regions runs here, and each of its commands by itself: see [`super::multi_partition`]. A script that turns out
-//! to want more than its region has done nothing by then, and is begun anew.
+//! Any other runs here, [command by command](super::command_by_command). A script that turns out to need more than its
+//! draft reaches has done nothing by then, and starts over.
 
 use std::sync::Arc;
 
@@ -93,19 +93,15 @@ impl Server {
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
-    /// The command that runs a script inside a transaction; `None` if the script is refused or unknown.
+    /// The command that runs a script inside a transaction, or the error if the script is refused or unknown.
     pub(super) async fn held_script(
         self: &Arc<Self>,
         node: &Arc<Node>,
         session: &Session,
-        spec: &'static Spec,
+        called: ScriptCall,
         args: &Arguments,
-    ) -> Option<Arguments> {
-        let Handler::Script(run) = spec.run else {
-            return None;
-        };
-        let called = run(&Call { spec, args }).ok()?;
-        let found = node.coordinator.find_script(&called.script).await.ok()?;
+    ) -> Result<Arguments, Reply> {
+        let found = node.coordinator.find_script(&called.script).await?;
         let (server, node, args) = (self.clone(), node.clone(), args.clone());
         let calling = Calling {
             server,
@@ -116,8 +112,10 @@ impl Server {
             quorum: session.quorum,
         };
         let place = calling.keys().first().cloned().unwrap_or_default();
-        let may_run = calling.refusal(session).is_none();
-        may_run.then(|| calling.task(session, &place).args)
+        match calling.refusal(session) {
+            Some(refused) => Err(refused),
+            None => Ok(calling.task(session, &place).args),
+        }
     }
 }
 
@@ -180,7 +178,7 @@ impl Calling {
         match place {
             place if takes_steps => self.start_step(session, place),
             Some(place) => self.start_held(session, &place),
-            None => self.start_multi_partition(session.clone()),
+            None => self.start_command_by_command(session.clone()),
         }
     }
 
@@ -261,7 +259,7 @@ impl Calling {
     fn unless_it_wants_more(self, session: &Session, started: Started) -> Started {
         match started {
             Started::Done(finished) if wants_more(&finished) => {
-                self.start_multi_partition(session.clone())
+                self.start_command_by_command(session.clone())
             }
             Started::Later(later) | Started::Replicating(later) => {
                 let session = session.clone();
@@ -270,7 +268,7 @@ impl Calling {
                         finished if wants_more(&finished) => {
                             let node = self.node.clone();
                             node.coordinator
-                                .finish(self.start_multi_partition(session))
+                                .finish(self.start_command_by_command(session))
                                 .await
                         }
                         finished => finished,
