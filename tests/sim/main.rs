@@ -45,6 +45,7 @@ mod returning;
 mod scenarios;
 mod serializable;
 mod shortage;
+mod sloppy_steps;
 mod slow;
 mod streams;
 mod succession;

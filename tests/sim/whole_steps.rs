@@ -193,6 +193,38 @@ fn a_node_that_is_asked_to_clear_the_regions_of_another_does_not_compete_for_the
     });
 }
 
+#[test]
+fn commands_on_whole_databases_and_large_writes_outlast_their_coordinator() {
+    let large = format!("APPEND large {}", "x".repeat(300_000));
+    for (words, reply) in [
+        ("DBSIZE", Reply::Int(1)),
+        ("KEYS *", Reply::array([Reply::bulk("k")])),
+        ("RANDOMKEY", Reply::bulk("k")),
+        ("FLUSHALL", Reply::ok()),
+        (
+            "SCRIPT LOAD return",
+            Reply::bulk("63143b6f8007b98c53ca2149822777b3566f9241"),
+        ),
+        (&large, Reply::Int(300_000)),
+    ] {
+        simulate(async {
+            let world = cluster(3).await;
+            assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
+            world.set_paused(0, true);
+            let killing = async {
+                sleep(Duration::from_millis(50)).await;
+                world.crash(0, Crash::Kill);
+            };
+            assert_eq!(
+                join(send(&world, 2, words), killing).await.0,
+                reply,
+                "{words:.20}"
+            );
+            world.end();
+        });
+    }
+}
+
 /// How a key `@` is made, and a command that finds it expired. `#` is a key of another coordinator, if there is one.
 const WAYS_TO_EXPIRE: &[(&str, &str)] = &[
     ("SET @ v PX 100000", "GET @"),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::sweep_error::SweepError;
 use crate::base::glob;
@@ -22,7 +22,7 @@ use crate::env::blocking;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::step::takeover;
+use crate::replication::step::{TIMEOUTS, takeover};
 use crate::replication::{ConnectionWrites, Coordinator, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
@@ -91,7 +91,7 @@ impl Coordinator {
             } => self.scan(scope, db, cursor, pattern, kind, count).await,
             ClusterCall::Keys(pattern) => self.keys(scope, db, &pattern).await,
             ClusterCall::DbSize => self
-                .tally_of(scope, db)
+                .across_failovers(db, || self.tally_of(scope, db))
                 .await
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => self.random_key(scope, db).await,
@@ -218,8 +218,45 @@ impl Coordinator {
         Ok(Reply::Array(found))
     }
 
-    /// Some visible keys, or those of a kind, from a token on, as the coordinator of its partition has them; about so many.
+    /// Asks again while a coordinator does not answer, and enough owners are left to replace it.
+    async fn across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
+        &self,
+        db: Db,
+        ask: impl Fn() -> F,
+    ) -> Result<T, SweepError> {
+        let deadline = Instant::now() + self.timeout * TIMEOUTS;
+        let may_recover = || {
+            let view = self.view.load();
+            view.has_steps()
+                && view
+                    .ring
+                    .partitions()
+                    .iter()
+                    .all(|partition| view.reaches_majority(Region { db, partition }))
+        };
+        loop {
+            match ask().await {
+                Err(error)
+                    if error.may_be_failover() && Instant::now() < deadline && may_recover() => {}
+                answer => return answer,
+            }
+            self.terms.step_back(4).await;
+        }
+    }
+
     async fn page(
+        self: &Arc<Self>,
+        scope: ScanScope,
+        db: Db,
+        token: u64,
+        wanted: (u32, Option<Kind>),
+    ) -> Result<KeyPage, SweepError> {
+        self.across_failovers(db, || self.page_once(scope, db, token, wanted))
+            .await
+    }
+
+    /// Some visible keys, or those of a kind, from a token on, as the coordinator of its partition has them; about so many.
+    async fn page_once(
         self: &Arc<Self>,
         scope: ScanScope,
         db: Db,

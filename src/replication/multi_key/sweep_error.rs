@@ -44,6 +44,14 @@ pub enum SweepError {
 }
 
 impl SweepError {
+    /// Whether the cause may be a coordinator that is being replaced.
+    pub(super) fn may_be_failover(&self) -> bool {
+        matches!(
+            self,
+            SweepError::ScanUnanswered(_) | SweepError::CountUnanswered | SweepError::CatchUp(_)
+        )
+    }
+
     /// Whether the node may have failed to read its own rows, so that another owner can do better.
     pub(super) fn may_be_damage(&self) -> bool {
         matches!(self, SweepError::Fault(_) | SweepError::Refused(_))

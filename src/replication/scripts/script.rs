@@ -451,7 +451,12 @@ impl Coordinator {
         if let Err(why) = lua::check(&program) {
             return Reply::error(why).into();
         }
-        let stored = self.own(&[b"SET", &program.sha, &program.text]).await;
+        let store = [&b"SET"[..], &program.sha, &program.text];
+        let mut stored = self.own(&store).await;
+        // Its coordinator may have died, and storing it twice does no harm.
+        if matches!(stored.outcome, CommandOutcome::Unknown(_)) {
+            stored = self.own(&store).await;
+        }
         if stored.reply.is_error() {
             return stored;
         }

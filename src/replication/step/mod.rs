@@ -54,7 +54,7 @@ use crate::model::intent::Intent;
 use crate::peer::StepOptions;
 
 /// For how many peer timeouts a command waits for locks, a takeover or its outcome.
-const TIMEOUTS: u32 = 5;
+pub(super) const TIMEOUTS: u32 = 5;
 
 /// The pause before a node asks again for something that is not decided yet.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -30,8 +30,11 @@ use crate::replication::write::fan_out::Nodes;
 use crate::replication::{Coordinator, Finished, Task};
 use crate::resp::Reply;
 
-/// The most bytes of a command that is sent as an attempt, and of a reply that is kept for one.
-const MOST_BYTES: usize = 256 << 10;
+/// The most bytes of a command that is sent as an attempt: it may have to travel twice, to learn the term.
+const COMMAND_BYTES: usize = 8 << 20;
+
+/// The most bytes of a reply that is kept for one.
+const REPLY_BYTES: usize = 256 << 10;
 
 /// The bytes of all replies that a node keeps.
 const KEPT_BYTES: usize = 8 << 20;
@@ -91,7 +94,7 @@ impl RecentReplies {
 pub(super) fn put_reply(task: &Task, answer: &Answer, replies: &mut BytesMut) {
     if let (Some(attempt), Ok(reply)) = (task.step_options().attempt, answer) {
         let fits =
-            !matches!(reply, Reply::Long(_)) && !reply.has_long() && reply.weight() <= MOST_BYTES;
+            !matches!(reply, Reply::Long(_)) && !reply.has_long() && reply.weight() <= REPLY_BYTES;
         replies.put_u64(attempt.number);
         put_bytes(replies, &if fits { reply.to_bytes() } else { Bytes::new() });
     }
@@ -213,7 +216,7 @@ fn can_be_recalled(
             .quorums
             .write(task, owners)
             .exceeds_majority(owners)
-        && task.args.iter().map(Bytes::len).sum::<usize>() <= MOST_BYTES
+        && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
 }
 
 /// Takes the coordinator's term from [`other_term`], or has it claim a later one. Returns whether to make another attempt.
