@@ -23,5 +23,6 @@ mod ownership;
 mod proof;
 mod real;
 mod seeds;
+mod steps;
 mod takeover;
 mod world;
