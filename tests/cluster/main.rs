@@ -52,6 +52,7 @@ mod scripts;
 mod secrets;
 mod see;
 mod sentinel;
+mod spanning;
 mod startup;
 mod streams;
 mod tls;
