@@ -1,12 +1,17 @@
 //! A coordinator that was deposed and does not know it answers nothing from its old rows.
 
+use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use redynamo::base::id::{Db, Partition, Region};
+use redynamo::env::CallError;
 use redynamo::model::{Delta, Draft, Ttl};
+use redynamo::peer::Request;
 use redynamo::resp::Reply;
-use redynamo::sim::net::Cut;
+use redynamo::sim::net::{Cut, PendingCall};
 use tokio::time::sleep;
 
 use super::ranked::{Cluster, SLOPPY, bulk, starts_with};
@@ -41,8 +46,53 @@ fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
     })
 }
 
+/// What the coordinator answers after the others, who cannot call it, have fenced it out and committed `new` as a step.
+fn answer_when_fenced_out(strict: bool, words: &str) -> (Reply, Reply) {
+    simulate(async move {
+        let mut config = config(3, 3, 1);
+        config.options.sync_interval = Duration::from_secs(3_600);
+        let cluster = Cluster::with_steps(config, 1).await;
+        for place in 0..3 {
+            cluster
+                .node(place)
+                .coordinator
+                .quorums
+                .set_strict(|_| strict);
+        }
+        assert_eq!(cluster.ask(0, SLOPPY, "DEL new").await, Reply::Int(0));
+        let old = cluster.node(0);
+        let (id, term) = (old.me, || old.replica().terms().latest(Partition(0)));
+        let own = term();
+        let intercept = move |(_, to), request: Request, send: &dyn Fn(&Request) -> PendingCall| {
+            if to == id {
+                ready(Err(CallError::NoAnswer)).boxed()
+            } else {
+                send(&request)
+            }
+        };
+        *cluster.world.net.interceptor.lock() = Some(Arc::new(intercept));
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(cluster.ask(1, SLOPPY, "SET new v").await, Reply::ok());
+        assert_eq!(term(), own, "it has not heard of its successor");
+        *cluster.world.net.interceptor.lock() = None;
+        let answer = cluster.ask(0, SLOPPY, words).await;
+        let after = cluster.ask(0, SLOPPY, "GET new").await;
+        cluster.world.end();
+        (answer, after)
+    })
+}
+
 #[test]
 fn scans_errors_and_writes_that_change_nothing_see_the_successors_write() {
+    see_the_successor(answer_when_deposed);
+}
+
+#[test]
+fn scans_errors_and_writes_that_change_nothing_see_the_successors_step() {
+    see_the_successor(answer_when_fenced_out);
+}
+
+fn see_the_successor(answer_to: fn(bool, &str) -> (Reply, Reply)) {
     for strict in [true, false] {
         for (words, answer, after) in [
             ("KEYS *", Reply::array([bulk("new")]), bulk("v")),
@@ -53,16 +103,20 @@ fn scans_errors_and_writes_that_change_nothing_see_the_successors_write() {
             ("SET new w XX", Reply::ok(), bulk("w")),
             ("FLUSHDB", Reply::ok(), Reply::Nil),
         ] {
-            let seen = answer_when_deposed(strict, words);
+            let seen = answer_to(strict, words);
             assert_eq!(seen, (answer, after), "{words}, strict: {strict}");
         }
     }
 }
 
+fn unfenced_and_with_steps(nodes: usize, scenario: impl AsyncFn(Cluster)) {
+    simulate(async { scenario(Cluster::start(nodes, 1).await).await });
+    simulate(async { scenario(Cluster::with_steps(config(nodes, 3, 1), 1).await).await });
+}
+
 #[test]
 fn a_sloppy_write_that_changes_nothing_is_answered_while_the_other_owners_are_away() {
-    simulate(async {
-        let cluster = Cluster::start(5, 1).await;
+    unfenced_and_with_steps(5, async |cluster| {
         assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
         (1..3).for_each(|place| cluster.kill(place));
         sleep(Duration::from_secs(5)).await;
@@ -74,8 +128,7 @@ fn a_sloppy_write_that_changes_nothing_is_answered_while_the_other_owners_are_aw
 
 #[test]
 fn a_node_that_is_cut_off_answers_no_sloppy_scan() {
-    simulate(async {
-        let cluster = Cluster::start(3, 1).await;
+    unfenced_and_with_steps(3, async |cluster| {
         assert_eq!(cluster.insist(0, SLOPPY, "SET k v").await, Reply::ok());
         (1..3).for_each(|other| cluster.part(0, other, Some(Cut::Swallow)));
         cluster.follows(1, 1).await;

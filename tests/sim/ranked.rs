@@ -13,7 +13,7 @@ use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World, check};
 use tokio::time::sleep;
 
-use super::scenarios::{config, started_deaf};
+use super::scenarios::{config, started, started_deaf};
 
 pub const STRICT: Quorum = Quorum {
     strict: Some(true),
@@ -34,6 +34,13 @@ impl Cluster {
 
     pub async fn of(config: SimConfig, seed: u64) -> Cluster {
         Cluster::in_world(started_deaf(config, seed).await).await
+    }
+
+    /// Unlike those of [`Cluster::of`], its writes are not unfenced.
+    pub async fn with_steps(config: SimConfig, seed: u64) -> Cluster {
+        let cluster = Cluster::in_world(started(config, seed).await).await;
+        assert!(cluster.node(0).coordinator.view.load().has_steps());
+        cluster
     }
 
     pub async fn in_world(world: Arc<World>) -> Cluster {

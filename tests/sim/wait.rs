@@ -1,19 +1,25 @@
 //! `WAIT` and `WAITAOF` count a replica only if it has all writes of the connection.
 
+use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use redynamo::base::id::{Db, Partition};
 use redynamo::commands::core::spec::ClusterCall;
 use redynamo::commands::resolve;
+use redynamo::node::Node;
+use redynamo::peer::{Action, Request, StepRequest};
 use redynamo::replication::repair::throttle::Work;
 use redynamo::replication::{ConnectionWrites, Task};
 use redynamo::resp::{Arguments, Reply};
-use redynamo::sim::net::Cut;
+use redynamo::sim::SimConfig;
+use redynamo::sim::net::{Cut, PendingCall};
+use redynamo::sim::world::Crash;
 use tokio::time::sleep;
 
-use super::ranked::{Cluster, SLOPPY};
-use super::scenarios::config;
+use super::ranked::{Cluster, SLOPPY, starts_with};
+use super::scenarios::{config, coordinated_by, send, started};
 use super::simulate;
 
 fn task(db: u8, words: &str) -> Task {
@@ -25,8 +31,8 @@ fn task(db: u8, words: &str) -> Task {
 }
 
 /// What `WAIT` and `WAITAOF` count.
-async fn counts(cluster: &Cluster, writes: &ConnectionWrites) -> [Reply; 2] {
-    let (node, local, replicas, timeout_ms) = (cluster.node(0), 0, 1, 3_000);
+async fn counts(node: &Node, writes: &ConnectionWrites) -> [Reply; 2] {
+    let (local, replicas, timeout_ms) = (0, 1, 3_000);
     let ask = |call| {
         node.coordinator
             .sweep(call, task(0, "WAIT 1 3000"), writes.clone())
@@ -45,9 +51,24 @@ async fn counts(cluster: &Cluster, writes: &ConnectionWrites) -> [Reply; 2] {
     [stored.reply, synced.reply]
 }
 
+fn both(count: i64) -> [Reply; 2] {
+    [
+        Reply::Int(count),
+        Reply::array([Reply::Int(0), Reply::Int(count)]),
+    ]
+}
+
 #[test]
 fn a_replica_that_missed_any_write_counts_only_when_it_has_caught_up() {
-    let both = |n| [Reply::Int(n), Reply::array([Reply::Int(0), Reply::Int(n)])];
+    miss_writes(Cluster::of);
+}
+
+#[test]
+fn a_replica_that_missed_any_step_counts_only_when_it_has_caught_up() {
+    miss_writes(Cluster::with_steps);
+}
+
+fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
     for (missed, later_db) in [
         ("DEL k", None),
         ("SET k w", Some(0)),
@@ -60,7 +81,7 @@ fn a_replica_that_missed_any_write_counts_only_when_it_has_caught_up() {
         simulate(async move {
             let mut config = config(3, 3, 1);
             config.options.sync_interval = Duration::from_secs(3_600);
-            let cluster = Cluster::of(config, 1).await;
+            let cluster = start(config, 1).await;
             let (node, mut writes) = (cluster.node(0), ConnectionWrites::default());
             let mut write = async |db, words: &str| {
                 let finished = if words == "FLUSHDB" {
@@ -85,7 +106,7 @@ fn a_replica_that_missed_any_write_counts_only_when_it_has_caught_up() {
                 write(db, "SET later v").await;
             }
             assert_eq!(
-                counts(&cluster, &writes).await,
+                counts(&node, &writes).await,
                 both(1),
                 "{missed}, {later_db:?}"
             );
@@ -96,11 +117,58 @@ fn a_replica_that_missed_any_write_counts_only_when_it_has_caught_up() {
                 .sync_with(node.me, &[Partition(0)], Work::CatchUp)
                 .await;
             assert_eq!(
-                counts(&cluster, &writes).await,
+                counts(&node, &writes).await,
                 both(2),
                 "{missed}, {later_db:?}"
             );
             cluster.world.end();
         });
     }
+}
+
+/// The dot of a step that was not done lies between two writes of the connection, and no replica will ever have it.
+fn counts_after_an_aborted_step(is_owner_down: bool) -> [Reply; 2] {
+    simulate(async {
+        let world = started(config(3, 3, 8), 1).await;
+        let [a, b] = [0, 1].map(|at| coordinated_by(&world, at).next().unwrap());
+        let (node, mut writes) = (world.node(0).unwrap().0, ConnectionWrites::default());
+        let mut write = async || {
+            let finished = node.coordinator.run(task(0, &format!("INCR {a}"))).await;
+            writes.note(&finished.wrote, false);
+            finished.wrote.last().unwrap().1.counter
+        };
+        let first = write().await;
+        *world.net.interceptor.lock() = Some(Arc::new(
+            |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| match &request {
+                Request::Step(step) if is_prepare(step) => Box::pin(pending()),
+                _ => send(&request),
+            },
+        ));
+        let refused = send(&world, 0, &format!("MSET {a} 7 {b} 7")).await;
+        assert!(starts_with(&refused, "NOREPLICAS"), "{refused:?}");
+        *world.net.interceptor.lock() = None;
+        if is_owner_down {
+            world.crash(2, Crash::Kill);
+        }
+        assert!(write().await > first + 1);
+        sleep(Duration::from_secs(5)).await;
+        let counts = counts(&node, &writes).await;
+        world.end();
+        counts
+    })
+}
+
+fn is_prepare(request: &StepRequest) -> bool {
+    matches!(
+        request,
+        StepRequest::Participate {
+            action: Action::Prepare { .. },
+            ..
+        }
+    )
+}
+
+#[test]
+fn an_aborted_step_is_not_waited_for() {
+    assert_eq!(counts_after_an_aborted_step(false), both(2));
 }
