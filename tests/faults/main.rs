@@ -47,6 +47,8 @@ mod list_append;
 mod place;
 #[path = "../common/program.rs"]
 mod program;
+#[path = "../common/single_keys/mod.rs"]
+mod single_keys;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/wire.rs"]
 mod wire;

@@ -1,4 +1,5 @@
-//! Transactions, scripts and commands of real processes are strictly serializable. See `tests/common/list_append`.
+//! Transactions, scripts and commands of real processes are strictly serializable. See `tests/common/list_append`
+//! and `tests/common/single_keys`.
 //!
 //! Three nodes run as they come, five with strict databases. Each round has its own keys and history, and `clients.log` lists
 //! its steps. `REDYNAMO_SEED` draws the same faults again, and `REDYNAMO_SOAK_MINUTES` sets the time of each long test.
@@ -28,8 +29,12 @@ use super::wire::{Value, Wire, request};
 
 /// Spread over all nodes.
 const CLIENTS: usize = 10;
+/// Further ones for single keys, which all send at the same moments.
+const SINGLE_CLIENTS: usize = 5;
+/// Clients begin their steps at multiples of this time, so that a light load still contends.
+const TICK_MS: u64 = 6;
 /// The longest pause between two steps of a client.
-const THINK_MS: u64 = 30;
+const THINK_TICKS: u64 = 5;
 /// How long a client waits for an answer.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long clients contend before and after the faults.
@@ -74,7 +79,10 @@ mod long {
 
     fn soak(dir: &Path, nodes: usize, menu: &[Fault]) {
         let time = Duration::from_secs(60 * number("REDYNAMO_SOAK_MINUTES").unwrap_or(3));
-        Run::begin(dir, nodes, menu).go_on_for(time, Duration::from_secs(25));
+        let mut run = Run::begin(dir, nodes, menu);
+        // A long run has time for enough steps, and leaves most of a core to others.
+        run.tick_ms = 40;
+        run.go_on_for(time, Duration::from_secs(25));
     }
 
     #[test]
@@ -102,6 +110,7 @@ struct Run {
     book: Arc<Logbook>,
     nemesis: Nemesis,
     rng: Rng,
+    tick_ms: u64,
 }
 
 impl Run {
@@ -120,6 +129,7 @@ impl Run {
             nemesis: Nemesis::new(rng.fork(), menu, &book),
             book,
             rng,
+            tick_ms: TICK_MS,
         }
     }
 
@@ -130,11 +140,17 @@ impl Run {
         let mut tally = Tally::new();
         for round in 1.. {
             let workload = self.next_workload();
-            let healed = contend(&workload, self.cluster.len(), self.rng.fork(), || {
-                self.nemesis.rage(&mut self.cluster, rage);
-                workload.count(0, &mut tally);
-                self.nemesis.heal(&mut self.cluster)
-            });
+            let healed = contend(
+                &workload,
+                self.cluster.len(),
+                self.tick_ms,
+                self.rng.fork(),
+                || {
+                    self.nemesis.rage(&mut self.cluster, rage);
+                    workload.count(0, &mut tally);
+                    self.nemesis.heal(&mut self.cluster)
+                },
+            );
             self.note(healed.err());
             sleep(AFTERMATH);
             self.end_round(&workload, "after all was healed");
@@ -172,7 +188,9 @@ impl Run {
     /// Takes steps that must all succeed, reads everything, and checks the history.
     fn end_round(&mut self, workload: &Workload, when: &str) {
         let (nodes, since) = (self.cluster.len(), workload.moment());
-        contend(workload, nodes, self.rng.fork(), || sleep(CALM));
+        contend(workload, nodes, self.tick_ms, self.rng.fork(), || {
+            sleep(CALM)
+        });
         let mut connections: Vec<_> = (0..nodes).map(TcpConnection::to).collect();
         // Without contention even a watched step must succeed.
         for (kind, at) in KINDS.into_iter().zip((0..nodes).cycle()) {
@@ -209,20 +227,34 @@ impl Run {
 }
 
 /// Has clients at all nodes take steps while `meanwhile` runs.
-fn contend<T>(workload: &Workload, nodes: usize, mut rng: Rng, meanwhile: impl FnOnce() -> T) -> T {
+fn contend<T>(
+    workload: &Workload,
+    nodes: usize,
+    tick_ms: u64,
+    mut rng: Rng,
+    meanwhile: impl FnOnce() -> T,
+) -> T {
     scope(|scope| {
         // A panic drops it too, and so ends the clients.
         let running = Arc::new(());
-        for client in 0..CLIENTS {
+        let began = Instant::now();
+        let until_next = move |period: u64| period - began.elapsed().as_millis() as u64 % period;
+        for client in 0..CLIENTS + SINGLE_CLIENTS {
             let (running, mut rng) = (Arc::downgrade(&running), rng.fork());
             scope.spawn(move || {
                 let mut connection = TcpConnection::to(client % nodes);
                 while running.strong_count() > 0 {
                     // Steps that cannot be sent would only lengthen the history.
-                    if connection.open().is_ok() {
+                    let pause = if connection.open().is_err() {
+                        tick_ms * THINK_TICKS
+                    } else if client < CLIENTS {
                         wait(workload.any_step(&mut connection));
-                    }
-                    sleep(Duration::from_millis(rng.below(THINK_MS)));
+                        until_next(tick_ms) + tick_ms * rng.below(THINK_TICKS)
+                    } else {
+                        wait(workload.any_single(&mut connection));
+                        until_next(tick_ms * THINK_TICKS)
+                    };
+                    sleep(Duration::from_millis(pause));
                 }
             });
         }

@@ -34,6 +34,7 @@ mod intents;
 mod large;
 mod layouts;
 mod leases;
+mod linearizable;
 mod links;
 mod members;
 mod outcomes;
@@ -58,6 +59,8 @@ mod zones;
 
 #[path = "../common/list_append/mod.rs"]
 mod list_append;
+#[path = "../common/single_keys/mod.rs"]
+mod single_keys;
 #[allow(dead_code, reason = "shared with other tests")]
 #[path = "../common/wire.rs"]
 mod wire;

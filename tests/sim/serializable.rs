@@ -1,4 +1,5 @@
-//! Where quorums are strict in effect, all steps together are strictly serializable. See `tests/common/list_append`.
+//! Where quorums are strict in effect, all steps together are strictly serializable. See `tests/common/list_append`
+//! and `tests/common/single_keys`.
 //!
 //! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. `REDYNAMO_SEED=k` runs one, and prints what it drew and each step;
 //! `REDYNAMO_LOG=1` adds all that the nodes did, and `REDYNAMO_SHRINK=1` first leaves out the faults that it does not need to
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use redynamo::base::id::Db;
 use redynamo::base::rng::Rng;
@@ -32,12 +33,13 @@ use redynamo::sim::layouts::Operators;
 use redynamo::sim::nemesis::{self, FaultName};
 use redynamo::sim::{SimConfig, World, assertions, check};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use super::campaign::{cpu_time, watchdog};
 use super::list_append::history::Outcome;
 use super::list_append::requests::{Command, Connection, Keyspace, Request, SCRIPT};
 use super::list_append::workload::{KINDS, Tally, Workload, too_few};
+use super::single_keys::plan::NOT_LINEARIZABLE;
 use super::wire::Value;
 use super::{log_if_asked, number, simulate};
 
@@ -55,6 +57,8 @@ enum Shape {
     ThreeNodes,
     /// Four to seven nodes with strict databases.
     Strict,
+    /// Three nodes that take no steps, and so do not keep the promise.
+    Unfenced,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,18 +93,24 @@ fn one_slot_in_a_strict_database() {
     run_seeds(Shape::Strict, Keys::OneSlot);
 }
 
+#[test]
+fn unfenced_writes_are_found_not_to_be_linearizable() {
+    let found = (0..500).filter(|seed| !is_calm(*seed)).find_map(|seed| {
+        let (violations, _) =
+            Case::new(Shape::Unfenced, Keys::OneSlot, seed).run(&Mutex::default());
+        violations
+            .into_iter()
+            .find(|it| it.starts_with(NOT_LINEARIZABLE))
+    });
+    println!("{}", found.expect("some seed shows it"));
+}
+
 fn is_calm(seed: u64) -> bool {
     seed.is_multiple_of(5)
 }
 
 fn run_seeds(shape: Shape, keys: Keys) {
-    let case = |seed| Case {
-        shape,
-        keys,
-        seed,
-        left_out: BTreeSet::new(),
-        is_printed: false,
-    };
+    let case = |seed| Case::new(shape, keys, seed);
     if let Some(seed) = number("REDYNAMO_SEED") {
         return case(seed).replay();
     }
@@ -142,6 +152,16 @@ struct Case {
 }
 
 impl Case {
+    fn new(shape: Shape, keys: Keys, seed: u64) -> Case {
+        Case {
+            shape,
+            keys,
+            seed,
+            left_out: BTreeSet::new(),
+            is_printed: false,
+        }
+    }
+
     fn replay(mut self) {
         if number("REDYNAMO_SHRINK").is_some() {
             self.shrink();
@@ -172,10 +192,10 @@ impl Case {
     fn draw(&self, rng: &mut Rng) -> SimConfig {
         let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng).alike());
         let mut config = drawn.find(|it| it.old.is_empty() && !it.is_calm()).unwrap();
-        config.unfenced = false;
+        config.unfenced = self.shape == Shape::Unfenced;
         config.nodes = match self.shape {
             Shape::OneNode => 1,
-            Shape::ThreeNodes => 3,
+            Shape::ThreeNodes | Shape::Unfenced => 3,
             Shape::Strict => 4 + rng.below(4) as usize,
         };
         let (replicas, read, write) = match (config.nodes, rng.below(16)) {
@@ -349,7 +369,22 @@ impl Run {
                 sleep(Duration::from_millis(1 + think)).await;
             }
         };
-        join_all((0..world.config.clients.max(world.len())).map(client)).await;
+        // These send at the same moments, so that few commands make much contention.
+        let single_client = |number: usize| async move {
+            let mut ticks = interval(world.config.think * 3 / 2);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+            while ticks.tick().await < end {
+                if let Ok(mut connection) = self.connect(number % world.len()) {
+                    self.workload.any_single(&mut connection).await;
+                }
+            }
+        };
+        let numbers = 0..world.config.clients.max(world.len());
+        join(
+            join_all(numbers.clone().map(client)),
+            join_all(numbers.map(single_client)),
+        )
+        .await;
     }
 
     fn connect(&self, at: usize) -> Result<SimConnection, String> {
@@ -474,7 +509,17 @@ fn value_of(reply: Reply) -> Value {
         Reply::Nil | Reply::NilArray => Value::Nil,
         Reply::Int(number) => Value::Int(number),
         Reply::Simple(text) | Reply::Bulk(text) => Value::Text(text.to_vec()),
-        Reply::Array(items) => Value::Many(items.into_iter().map(value_of).collect()),
+        Reply::Double(number) => number.to_string().as_str().into(),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => Value::Many(
+            pairs
+                .into_iter()
+                .flat_map(<[Reply; 2]>::from)
+                .map(value_of)
+                .collect(),
+        ),
+        Reply::Array(items) | Reply::Set(items) => {
+            Value::Many(items.into_iter().map(value_of).collect())
+        }
         Reply::Error(text) => Value::Error(String::from_utf8_lossy(&text).into_owned()),
         other => Value::Error(format!("{other:?}")),
     }

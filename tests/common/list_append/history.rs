@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Display, Formatter};
 
+use crate::single_keys::model::Type;
+
 /// Appended at most once in a history.
 pub type Element = u32;
 
@@ -64,6 +66,8 @@ pub enum Kind {
     Audit,
     /// A read after all writes have ended.
     Final,
+    /// A command for a single key. It has no parts here, since `single_keys` checks it.
+    Single(Type),
 }
 
 /// A command, a transaction or a script.

@@ -1,6 +1,7 @@
-//! Clients that contend for a few lists, strings and accounts, and write down their steps.
+//! Clients that contend for a few lists, strings, accounts and single keys, and write down their steps.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -9,6 +10,9 @@ use redynamo::base::rng::Rng;
 use super::check::check;
 use super::history::{ACCOUNTS, Account, Element, Key, Kind, Op, Outcome, Step};
 use super::requests::{Command, Connection, Keyspace, Request, answered};
+use crate::single_keys::check::Call;
+use crate::single_keys::model::{TYPES, render};
+use crate::single_keys::plan::{Drawn, SingleKeys};
 use crate::wire::Value;
 
 /// What clients draw from.
@@ -50,8 +54,11 @@ pub struct Workload {
     moments: AtomicU64,
     plan: Mutex<Plan>,
     steps: Mutex<Vec<Step>>,
-    log: Box<dyn Fn(&Step) + Send + Sync>,
+    singles: Mutex<SingleKeys>,
+    log: Box<Log>,
 }
+
+type Log = dyn Fn(&dyn Display) + Send + Sync;
 
 /// Draws the parts of steps.
 struct Plan {
@@ -136,6 +143,7 @@ impl Plan {
                 ]
             }
             Kind::Audit => balances.collect(),
+            Kind::Single(_) => unreachable!("`SingleKeys` draws these"),
         };
         (watched, ops)
     }
@@ -164,9 +172,10 @@ impl Workload {
     /// `log` gets each step when it ends.
     pub fn new(
         keyspace: Keyspace,
-        rng: Rng,
-        log: impl Fn(&Step) + Send + Sync + 'static,
+        mut rng: Rng,
+        log: impl Fn(&dyn Display) + Send + Sync + 'static,
     ) -> Workload {
+        let singles = SingleKeys::new(keyspace.prefixes.clone(), rng.fork());
         let mut plan = Plan {
             rng,
             wide: keyspace.wide,
@@ -183,6 +192,7 @@ impl Workload {
             moments: AtomicU64::new(0),
             plan: Mutex::new(plan),
             steps: Mutex::default(),
+            singles: Mutex::new(singles),
             log: Box::new(log),
         }
     }
@@ -219,6 +229,38 @@ impl Workload {
         self.send(kind, known, ops, connection).await;
     }
 
+    /// Sends a command for a single key.
+    pub async fn any_single(&self, connection: &mut impl Connection) {
+        let drawn = self.singles.lock().draw();
+        self.send_single(drawn, connection).await;
+    }
+
+    async fn send_single(&self, drawn: Drawn, connection: &mut impl Connection) {
+        let (node, began) = (connection.node(), self.moment());
+        let reply = connection
+            .send(Request::Command(drawn.command.clone()))
+            .await;
+        let (ended, command) = (self.moment(), drawn.without_key.clone());
+        let reply = reply.map(|it| render(&command, &it));
+        self.steps.lock().push(Step {
+            kind: Kind::Single(drawn.holds),
+            node,
+            began,
+            ended,
+            outcome: reply.clone().err().unwrap_or(Outcome::Done),
+            ops: Vec::new(),
+        });
+        let call = Call {
+            node,
+            began,
+            ended,
+            command,
+            reply,
+        };
+        (self.log)(&format_args!("{} {call}", drawn.command.words[1]));
+        self.singles.lock().note(&drawn, call);
+    }
+
     /// Reads every key that was ever used, and every account, and returns their names. All other steps must have ended.
     pub async fn read_all(&self, connections: &mut [impl Connection]) -> Vec<String> {
         let keys = self.plan.lock().all.clone();
@@ -231,6 +273,11 @@ impl Workload {
             names.push(self.keyspace.command(&op).words.remove(1));
             self.send(Kind::Final, Vec::new(), vec![op], &mut connections[at])
                 .await;
+        }
+        let reads = self.singles.lock().final_reads();
+        for (read, at) in reads.into_iter().zip((0..connections.len()).cycle()) {
+            names.push(read.command.words[1].clone());
+            self.send_single(read, &mut connections[at]).await;
         }
         names
     }
@@ -337,6 +384,7 @@ impl Workload {
         let found = check(&self.steps.lock()).into_iter();
         found
             .map(|(anomaly, (count, example))| format!("{anomaly:?} ({count}): {example}"))
+            .chain(self.singles.lock().violation())
             .collect()
     }
 }
@@ -351,7 +399,13 @@ fn malformed(reply: &Value) -> Outcome {
 
 /// Reports the kinds of which fewer than `least` steps were done: a store that refuses everything shows no anomaly.
 pub fn too_few(tally: &Tally, least: usize) -> Option<String> {
+    let done = |kind: &Kind| tally.get(kind).map_or(0, |(done, _)| *done);
     let mut rare = KINDS.to_vec();
-    rare.retain(|kind| tally.get(kind).map_or(0, |(done, _)| *done) < least);
+    rare.retain(|kind| done(kind) < least);
+    // The types take turns, so a short run may not reach each one.
+    let singles = TYPES.map(Kind::Single);
+    if singles.iter().map(done).sum::<usize>() < least * TYPES.len() {
+        rare.extend(singles.iter().filter(|kind| done(kind) < least));
+    }
     (!rare.is_empty()).then(|| format!("fewer than {least} steps were done of {rare:?}"))
 }
