@@ -172,3 +172,8 @@ fn is_prepare(request: &StepRequest) -> bool {
 fn an_aborted_step_is_not_waited_for() {
     assert_eq!(counts_after_an_aborted_step(false), both(2));
 }
+
+#[test]
+fn an_aborted_step_is_not_waited_for_while_an_owner_is_down() {
+    assert_eq!(counts_after_an_aborted_step(true), both(1));
+}
