@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::parts::{put_quorum, read_quorum};
 use crate::base::codec::{DecodeError, Reader, put_bytes};
-use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use crate::base::wire::wire;
 use crate::causality::{Cell, Dot};
 use crate::commands::core::outcome::CommandOutcome;
@@ -74,6 +74,8 @@ pub enum StepRequest {
     },
     /// To a node that stores sloppy parts: remove them.
     Delivered { id: Part },
+    /// To an owner: does it issue the dots of this actor, and remember all that it has written?
+    IsActor { actor: ActorId },
     /// Pass an encoded request on to a node that the sender cannot reach.
     Relay { to: NodeId, request: Bytes },
 }
@@ -310,6 +312,7 @@ wire!(enum StepRequest {
     10 => Relay { to, request },
     11 => Deliver { intent, regions, quorum },
     12 => Delivered { id },
+    13 => IsActor { actor },
 });
 wire!(enum Action {
     1 => Lock { waits, shared, quorum, queries },

@@ -228,15 +228,17 @@ impl Coordinator {
         task: &Task,
         command: ReadCommand,
     ) -> Started {
+        let had_failed = self.replica.committer().has_failed();
         let finished = self
             .read_here(region, task, command, &Vetted::default())
             .map_or_else(|| Finished::not_done(KEEPS_CHANGING), |it| it.0);
         trace::note(Step::Enough(1));
-        Started::Done(if task.quorum.report {
+        let finished = if task.quorum.report {
             self.reported(finished, region, 1, [view.me])
         } else {
             finished
-        })
+        };
+        self.once_stored(finished, Some(region), had_failed)
     }
 
     /// Whether this node counts for a read, and which peers to ask besides: owners first, then

@@ -11,11 +11,13 @@ use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
 use super::Finished;
+use super::Started;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use super::under_way::Progress;
 use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Health};
+use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::env::Env;
 use crate::replica::Replica;
 use crate::storage::Ticket;
@@ -128,6 +130,29 @@ impl CoordinatorCore {
         Region {
             db,
             partition: self.replica.partitions().of_key(key),
+        }
+    }
+
+    /// Holds back the result of a command that has changed nothing until the store has what it may have seen, in one region or in
+    /// any: a crash could still take that back. A store that `had_failed` before the command shows only what it has.
+    #[inline]
+    pub(super) fn once_stored(
+        &self,
+        finished: Finished,
+        region: Option<Region>,
+        had_failed: bool,
+    ) -> Started {
+        let committer = self.replica.committer();
+        let (committed, mut ticket) = (committer.committed(), committer.last());
+        if let Some(region) = region.filter(|_| ticket > committed) {
+            ticket = self.replica.submitted(region);
+        }
+        let is_refusal =
+            matches!(finished.outcome, CommandOutcome::NotDone(why) if why != Obstacle::Rejected);
+        if ticket <= committed || had_failed || is_refusal {
+            Started::Done(finished)
+        } else {
+            Started::Committed(finished, ticket)
         }
     }
 

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Coordinator;
 use super::wrote::{ConnectionWrites, DotSpan, Origin};
-use crate::base::id::{Db, NodeId, Partition, Region};
+use crate::base::id::{ActorId, Db, NodeId, Partition, Region};
 use crate::causality::{Clock, Dot};
-use crate::peer::{PeerRefusal, Request, Response};
+use crate::peer::{PeerRefusal, Request, Response, StepRequest, StepResponse};
 use crate::resp::Reply;
 
 /// The longest pause before owners that did not have it are asked again.
@@ -129,9 +129,17 @@ impl Coordinator {
         let mut due = Clock::new();
         due.add_interval(actor, span.first, span.last);
         let mut is_lost = false;
-        if owners.iter().all(|owner| heard.contains(owner)) {
-            // An actor skips dots after a crash. Those at the ends are the connection's own, and were issued.
-            let nowhere = clocks.iter().fold(due.clone(), |left, it| left.without(it));
+        let nowhere = clocks.iter().fold(due.clone(), |left, it| left.without(it));
+        let answered: Vec<NodeId> = heard
+            .into_iter()
+            .filter(|node| owners.contains(node))
+            .collect();
+        let has_gaps = !nowhere.is_empty() && !nowhere.contains(Dot::new(actor, span.last));
+        if answered.len() == owners.len()
+            || has_gaps
+                && timeout_at(limit, self.is_actor_among(actor, &answered)).await == Ok(true)
+        {
+            // An actor skips dots after a crash, and those of an aborted step. Those at the ends are the connection's own.
             is_lost = [span.first, span.last]
                 .iter()
                 .any(|end| nowhere.contains(Dot::new(actor, *end)));
@@ -151,6 +159,28 @@ impl Coordinator {
             if is_settled { DotSpan::SETTLED } else { copies },
         );
         copies
+    }
+
+    /// Whether this node issues the dots of an actor, and has all that it has acknowledged.
+    pub(super) fn is_actor(&self, actor: ActorId) -> bool {
+        self.replica.actor() == actor
+            && self.may_give_dots()
+            && !self.replica.identity().is_amnesiac()
+    }
+
+    async fn is_actor_among(&self, actor: ActorId, nodes: &[NodeId]) -> bool {
+        let (view, request) = (
+            self.view.load_full(),
+            Request::Step(Box::new(StepRequest::IsActor { actor })),
+        );
+        let peers = nodes
+            .iter()
+            .filter(|node| **node != view.me && view.has_steps());
+        let calls: Vec<_> = peers.map(|node| self.env.call(*node, &request)).collect();
+        let is_yes =
+            |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
+        nodes.contains(&view.me) && self.is_actor(actor)
+            || join_all(calls).await.into_iter().any(is_yes)
     }
 
     /// A clock with those dots of a span that a node has, if it answers.

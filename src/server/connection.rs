@@ -516,8 +516,8 @@ impl Connection {
     ) {
         *began = Instant::now();
         if let Some(ticket) = ticket {
-            let at = self.commit.map_or(self.output.len(), |(_, at)| at);
-            self.commit = Some((ticket, at));
+            let (last, _) = self.commit.get_or_insert((ticket, self.output.len()));
+            *last = ticket.max(*last);
         }
         if self.waiting.is_empty() {
             self.put(finished, running, *began);

@@ -103,6 +103,8 @@ pub struct Committer(Arc<Inner>);
 struct Inner {
     store: Arc<dyn Store>,
     queue: Mutex<Queue>,
+    /// The queue's last ticket, for readers that must not take its lock.
+    last: AtomicU64,
     /// Rung for the thread in `run` when it sleeps.
     bell: Condvar,
     /// Rung for the thread in `run_sync` when it is to end.
@@ -160,6 +162,7 @@ impl Committer {
                 next_batch,
                 ..Queue::default()
             }),
+            last: AtomicU64::new(0),
             bell: Condvar::new(),
             sync_bell: Condvar::new(),
             writing: Mutex::new(()),
@@ -203,6 +206,7 @@ impl Committer {
         let before = queue.take();
         queue.notes.extend_from_slice(note);
         queue.last += 1;
+        self.0.last.fetch_max(queue.last, Ordering::SeqCst);
         let own = queue.take();
         drop(queue);
         let ticket = Ticket(own.last);
@@ -257,7 +261,7 @@ impl Committer {
 
     /// The ticket of the last submission.
     pub fn last(&self) -> Ticket {
-        Ticket(self.0.queue.lock().last)
+        Ticket(self.0.last.load(Ordering::SeqCst))
     }
 
     /// Waits until `ticket` is committed. An error means that it may or may not be there after reopening. May be dropped
@@ -422,6 +426,7 @@ impl Committer {
         }
         let mut queue = self.0.queue.lock();
         let (ticket, added, waker) = queue.add(fill)?;
+        self.0.last.fetch_max(ticket.0, Ordering::SeqCst);
         self.0.pending_bytes.fetch_add(added, Ordering::Relaxed);
         // Only a sleeper is rung for: a busy committer looks at the queue before it sleeps.
         if std::mem::take(&mut queue.sleeping) {

@@ -86,9 +86,12 @@ impl Coordinator {
             },
             now: &|| self.env.now_ms(),
         };
+        let had_failed = self.replica.committer().has_failed();
         match self.run_step(&task, scope) {
             Err(error) if is_no_step(error.outcome(), is_command) => otherwise(task.clone()),
-            started => started.unwrap_or_else(|error| Started::Done(error.into())),
+            Err(error) => self.once_stored(error.into(), None, had_failed),
+            Ok(Started::Done(finished)) => self.once_stored(finished, None, had_failed),
+            Ok(started) => started,
         }
     }
 

@@ -107,6 +107,7 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
         StepRequest::Delivered { id } => now(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
         )),
+        StepRequest::IsActor { actor } => now(done_if(coordinator.is_actor(actor))),
         StepRequest::IsRunning { step } => now(done_if(coordinator.steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
             relay(&this, (from, to), request)

@@ -225,10 +225,15 @@ impl Coordinator {
         };
         let mut noted = Noted::default();
         let change = |call: &Call, draft: &mut Draft| self.change(call, command, draft, &mut noted);
+        let had_failed = self.replica.committer().has_failed();
         match self.update(region, task, change, nobody) {
             Ok((reply, None)) => {
                 self.tell_of(noted);
-                Started::Done(reported(Finished::done(reply, None)))
+                self.once_stored(
+                    reported(Finished::done(reply, None)),
+                    Some(region),
+                    had_failed,
+                )
             }
             Ok((reply, Some(commit))) => {
                 trace::note(Step::Tells(0));
@@ -236,7 +241,7 @@ impl Coordinator {
                 let finished = reported(Finished::done(reply, Some((region, commit.last))));
                 Started::Committed(finished, commit.ticket)
             }
-            Err(error) => Started::Done(error.into()),
+            Err(error) => self.once_stored(error.into(), Some(region), had_failed),
         }
     }
 
