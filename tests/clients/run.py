@@ -78,8 +78,7 @@ def all_suites():
         "node-redis-cluster": [node, "cluster.mjs", "redis"],
         "applications": [python, "applications.py"],
         "bullmq": [node, "bullmq.mjs"],
-        # Five nodes are in the long tier.
-        "contention": [sys.executable, "contention.py", "--on", "redis,1,3"],
+        "contention": [sys.executable, "contention.py"],
         "phpredis": ["php", "phpredis.php"],
         "redis-rb": ["ruby", "redis_rb.rb"],
         "redis-cli": [sys.executable, "redis_cli.py"],
