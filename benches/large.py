@@ -191,7 +191,8 @@ class Cluster(contextlib.ExitStack):
         def is_whole():
             return all(
                 b"change\r\n$-1" in nodes.ask(self.nodes[at].port, "DYNAMO.LAYOUT")
-                and {self.coordinator(f"probe:{number}", at) for number in range(40)} == everyone
+                and {self.coordinator(f"probe:{number}", at) for number in range(40)} == {0}
+                and not isinstance(self.clients[at].call("DYNAMO.WITH", "R", len(everyone), "GET", "probe"), Failure)
                 for at in everyone
             )
 

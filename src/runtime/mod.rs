@@ -314,6 +314,12 @@ async fn serve(
         Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_life(), why)?,
         Some(Ended::Lost(error)) => return Err(error.into()),
     }
+    // A client that sees its connection end may start the next node. The threads that run timers may be stuck in a script.
+    tokio::select! {
+        biased;
+        () = listeners.close() => {}
+        _ = tokio::task::spawn_blocking(|| std::thread::sleep(Duration::from_millis(500))) => {}
+    }
     Ok(())
 }
 

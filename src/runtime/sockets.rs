@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 
 use super::StartError;
 use super::links::Links;
@@ -21,6 +22,8 @@ pub struct Listeners {
     clients: Vec<(Listener, ClientPort)>,
     peers: Vec<TcpListener>,
     admin: Vec<TcpListener>,
+    /// The tasks of the listeners that are being served.
+    serving: Vec<JoinHandle<()>>,
 }
 
 impl Listeners {
@@ -40,6 +43,7 @@ impl Listeners {
         let peer_port = config.has_client_port().then_some(config.peer_port);
         Ok(Listeners {
             clients,
+            serving: Vec::new(),
             peers: bind_all(&config.peer_bind, peer_port, backlog)?,
             admin: match bind_all(&config.bind, config.admin_port, backlog) {
                 // Nobody asked for this port, and Sentinel of Redis has the same one if nobody says otherwise.
@@ -91,22 +95,32 @@ impl Listeners {
         introduction: &Introduction,
     ) {
         for listener in self.peers.drain(..) {
-            tokio::spawn(accept_peers(
+            self.serving.push(tokio::spawn(accept_peers(
                 listener,
                 current.clone(),
                 links.clone(),
                 introduction.clone(),
-            ));
+            )));
+        }
+    }
+
+    /// Frees all ports.
+    pub async fn close(self) {
+        for task in self.serving {
+            task.abort();
+            let _ = task.await;
         }
     }
 
     /// Serves everyone else.
     pub fn serve(&mut self, server: &Arc<Server>) {
         for listener in self.admin.drain(..) {
-            tokio::spawn(admin::serve(listener, server.clone()));
+            self.serving
+                .push(tokio::spawn(admin::serve(listener, server.clone())));
         }
         for (listener, port) in self.clients.drain(..) {
-            tokio::spawn(server.clone().accept(listener, port));
+            self.serving
+                .push(tokio::spawn(server.clone().accept(listener, port)));
         }
     }
 }

@@ -369,35 +369,53 @@ fn a_forwarded_write_whose_reply_is_lost_is_done_once_and_answered() {
     });
 }
 
+async fn arrives_after_its_repetition(rig: &Rig) -> bool {
+    let delayed = Arc::new(Mutex::new(None));
+    let kept = delayed.clone();
+    rig.network(move |_, request| match (request, &mut *kept.lock()) {
+        (Request::Execute { .. }, kept @ None) => {
+            *kept = Some(request.clone());
+            Transit::Failed
+        }
+        _ => Transit::Delivered,
+    });
+    assert_eq!(rig.say(1, "INCR n").await, Reply::Int(1));
+    let (request, sender) = (
+        delayed.lock().clone().unwrap(),
+        rig.world.node(1).unwrap().0,
+    );
+    sender
+        .coordinator
+        .env
+        .call(rig.world.id(0), &request)
+        .await
+        .unwrap();
+    rig.say(2, "GET n").await == Reply::bulk("1")
+}
+
 #[test]
 fn a_forwarded_write_that_arrives_after_its_repetition_is_refused() {
     check(
         3,
         &[Bug::AttemptNotSuperseded, Bug::AttemptUnderAnyTerm],
-        async |rig| {
-            let delayed = Arc::new(Mutex::new(None));
-            let kept = delayed.clone();
-            rig.network(move |_, request| match (request, &mut *kept.lock()) {
-                (Request::Execute { .. }, kept @ None) => {
-                    *kept = Some(request.clone());
-                    Transit::Failed
-                }
-                _ => Transit::Delivered,
-            });
-            assert_eq!(rig.say(1, "INCR n").await, Reply::Int(1));
-            let (request, sender) = (
-                delayed.lock().clone().unwrap(),
-                rig.world.node(1).unwrap().0,
-            );
-            sender
-                .coordinator
-                .env
-                .call(rig.world.id(0), &request)
-                .await
-                .unwrap();
-            rig.say(2, "GET n").await == Reply::bulk("1")
-        },
+        arrives_after_its_repetition,
     );
+}
+
+#[test]
+fn a_forwarded_write_to_all_owners_does_not_begin_after_its_answer() {
+    check(3, &[Bug::AttemptUnderAnyTerm], async |rig| {
+        (0..3).for_each(|at| {
+            rig.world
+                .node(at)
+                .unwrap()
+                .0
+                .coordinator
+                .quorums
+                .set(2, 3, &[])
+        });
+        arrives_after_its_repetition(rig).await
+    });
 }
 
 #[test]
@@ -493,20 +511,40 @@ fn a_push_across_coordinators_ends_while_its_region_takes_other_writes() {
     });
 }
 
-/// See rule 20 (sloppy parts).
+/// Cuts off nodes 0 and 1, and returns a key of each that the other does not own. See rule 20 (sloppy parts).
+async fn keys_of_a_minority(world: &World) -> [String; 2] {
+    let [a, b] = [0, 1].map(|at| {
+        let owners = |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
+        keys_of(world, at)
+            .find(|key| !owners(key).contains(&(1 - at)))
+            .unwrap()
+    });
+    cut_off_two(world).await;
+    [a, b]
+}
+
+#[test]
+fn sloppy_parts_are_not_applied_while_only_their_runner_has_them_all() {
+    check(5, &[], async |rig| {
+        let [a, b] = keys_of_a_minority(&rig.world).await;
+        rig.disturb(Transit::Failed, |_, it| {
+            is_accept(it) || matches!(it, StepRequest::Deliver { .. })
+        });
+        assert!(
+            rig.say(0, &format!("MSET {a} new {b} new"))
+                .await
+                .is_error()
+        );
+        sleep(LONG).await;
+        rig.say(1, &format!("EXISTS {a} {b}")).await == Reply::Int(0)
+    });
+}
+
 #[test]
 fn a_step_without_a_majority_is_finished_if_its_runner_dies_between_two_deliveries() {
     check(5, &[Bug::IntentNotStored], async |rig| {
         let world = &rig.world;
-        // Of nodes 0 and 1, only this one owns the key.
-        let [a, b] = [0, 1].map(|at| {
-            let owners =
-                |key: &String| world.owners(world.config.partitions.of_key(key.as_bytes()));
-            keys_of(world, at)
-                .find(|key| !owners(key).contains(&(1 - at)))
-                .unwrap()
-        });
-        cut_off_two(world).await;
+        let [a, b] = keys_of_a_minority(world).await;
         rig.disturb(Transit::Swallowed, |_, it| {
             matches!(it, StepRequest::Deliver { .. })
         });

@@ -14,6 +14,7 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError};
+use crate::model::Fault;
 use crate::model::KeySet;
 use crate::replica::{Demand, StepScope};
 use crate::replication::pubsub::events::Noted;
@@ -89,6 +90,9 @@ impl Coordinator {
         let had_failed = self.replica.committer().has_failed();
         match self.run_step(&task, scope) {
             Err(error) if is_no_step(error.outcome(), is_command) => otherwise(task.clone()),
+            Err(CommandError::Fault(Fault::Stopped)) => {
+                self.start_step(task.clone(), mode, otherwise)
+            }
             Err(error) => self.once_stored(error.into(), None, had_failed),
             Ok(Started::Done(finished)) => self.once_stored(finished, None, had_failed),
             Ok(started) => started,
@@ -197,6 +201,10 @@ impl Coordinator {
         let done = self.replica.update_step(scope, |draft| {
             trace::note(Step::Locked);
             let reply = self.change(&task.call(), command, draft, &mut noted);
+            // An export may have copied some of its regions before it locked them.
+            if self.feeds.gate.is_closed() {
+                return Err(Fault::Stopped.into());
+            }
             reply.map(|reply| {
                 (
                     reply,

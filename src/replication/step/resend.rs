@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::calls::ask;
 use super::{PAUSE, TIMEOUTS, across, entry, is_overdue, verdict};
@@ -131,6 +131,8 @@ pub(super) fn recall_here(coordinator: &Coordinator, attempt: u64) -> StepRespon
 /// Forwards a client's command, and sends it again for as long as it is certain not to have been done.
 pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut Task) -> Finished {
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
+    // This node's store may have failed to keep it.
+    let mut learned = Term::NONE;
     for tried in 0u32.. {
         if task.step_options().any_keys && runs_here(coordinator, region, task, was_late) {
             task.step_mut().options.attempt = None;
@@ -144,35 +146,50 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
         }
         let (view, sent) = (coordinator.view.load_full(), Instant::now());
         let began = *began.get_or_insert(sent);
-        let attempt =
-            (is_fenced && can_be_recalled(coordinator, &view, region, task)).then(|| Attempt {
-                number: coordinator.steps.next_number(),
-                term: coordinator.replica.terms().latest(region.partition),
-            });
+        is_fenced = is_fenced && is_fenced_write(coordinator, &view, region, task);
+        let attempt = (is_fenced && can_be_recalled(&view, task)).then(|| Attempt {
+            number: coordinator.steps.next_number(),
+            term: coordinator
+                .replica
+                .terms()
+                .latest(region.partition)
+                .max(learned),
+        });
         if attempt != task.step_options().attempt {
             task.step_mut().options.attempt = attempt;
         }
         let finished = coordinator.send(region, task, None).await;
         match (finished.outcome, attempt) {
-            (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => {
-                is_fenced =
-                    Box::pin(agree_on_term(coordinator, region, attempt, finished.reply)).await;
-            }
+            (CommandOutcome::NotDone(Obstacle::OtherTerm), Some(attempt)) => match finished.reply {
+                Reply::Bulk(term) => {
+                    learned = Box::pin(agree_on_term(coordinator, region, attempt, term)).await
+                }
+                _ => is_fenced = false,
+            },
             (CommandOutcome::NotDone(Obstacle::TooLate), _) => was_late = true,
             (CommandOutcome::Unknown(Uncertainty::Silent), Some(attempt)) => {
                 match Box::pin(recall(coordinator, &view, region, attempt, sent)).await {
-                    Some(Some((part, reply))) => {
+                    Some(Some((part, reply)))
+                        if promises_only_its_commit(coordinator, &view, region, task) =>
+                    {
                         return Finished::done(reply, Some((part.region, part.dot)));
                     }
                     Some(None) => {
                         metrics::RESENT_COMMANDS.increment();
                         was_late |= sent.elapsed() > coordinator.timeout * 2;
                     }
-                    None => {
+                    recalled => {
                         metrics::UNKNOWN_OUTCOMES.increment();
+                        if recalled.is_none() {
+                            Box::pin(outlast(coordinator, task, sent)).await;
+                        }
                         return finished;
                     }
                 }
+            }
+            (CommandOutcome::Unknown(Uncertainty::Silent), None) if is_fenced => {
+                Box::pin(outlast(coordinator, task, sent)).await;
+                return finished;
             }
             _ => return finished,
         }
@@ -199,45 +216,56 @@ fn runs_here(coordinator: &Coordinator, home: Region, task: &Task, was_late: boo
             || was_late && view.ring.partitions().iter().any(is_apart))
 }
 
-/// Whether a command writes, and its having committed is all that its reply promises.
-fn can_be_recalled(
+fn is_fenced_write(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    region: Region,
+    task: &Task,
+) -> bool {
+    matches!(task.spec.in_step(), Handler::Write(_))
+        && view.has_steps()
+        && !entry::is_weak(coordinator, view, region, task.quorum, false)
+}
+
+fn can_be_recalled(view: &ClusterView, task: &Task) -> bool {
+    view.is_member(view.me) && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
+}
+
+/// Whether a write may be acknowledged without knowing which nodes have it.
+fn promises_only_its_commit(
     coordinator: &Coordinator,
     view: &ClusterView,
     region: Region,
     task: &Task,
 ) -> bool {
     let owners = view.ring.owner_count(region);
-    matches!(task.spec.in_step(), Handler::Write(_))
-        && view.has_steps()
-        && view.is_member(view.me)
-        && !task.quorum.report
-        && !entry::is_weak(coordinator, view, region, task.quorum, false)
+    !task.quorum.report
         && !coordinator
             .quorums
             .write(task, owners)
             .exceeds_majority(owners)
-        && task.args.iter().map(Bytes::len).sum::<usize>() <= COMMAND_BYTES
 }
 
-/// Takes the coordinator's term from [`other_term`], or has it claim a later one. Returns whether to make another attempt.
+/// Waits until a write can no longer begin, so that it does not after its client was told `UNKNOWN`.
+async fn outlast(coordinator: &Coordinator, task: &Task, sent: Instant) {
+    sleep_until(sent + coordinator.timeout + coordinator.timeout_for(&task.args) + PAUSE).await;
+}
+
+/// Takes the coordinator's term from [`other_term`], or has it claim a later one. Returns the term for the next attempt.
 async fn agree_on_term(
     coordinator: &Arc<Coordinator>,
     region: Region,
     attempt: Attempt,
-    reply: Reply,
-) -> bool {
-    let Reply::Bulk(term) = reply else {
-        return false;
-    };
-    match Term::from_bytes(term) {
-        Ok(term) if term > attempt.term => coordinator
-            .replica
-            .terms()
-            .adopt(region.partition, term)
-            .is_ok(),
+    named: Bytes,
+) -> Term {
+    match Term::from_bytes(named) {
+        Ok(term) if term > attempt.term => {
+            coordinator.terms.adopt(region.partition, term);
+            term
+        }
         _ => {
             supersede(coordinator, region, attempt.term).await;
-            true
+            attempt.term
         }
     }
 }
@@ -277,7 +305,7 @@ async fn recall(
         {
             return recalled;
         }
-        // Until its time limit has passed, the attempt could still begin after the client was told.
+        // The client has to wait for that long anyway.
         let is_cut_off = !coordinator.view.load().reaches_majority(region)
             && sent.elapsed() > coordinator.timeout * 2 + PAUSE;
         if is_cut_off || is_overdue(coordinator, deadline) {

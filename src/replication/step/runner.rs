@@ -226,8 +226,15 @@ impl<'a> Runner<'a> {
     /// Returns once the step has committed.
     pub async fn prepare(&mut self, packed: &mut Packed) -> Result<(), Ended> {
         let coordinator = self.coordinator;
-        if let Some(sloppy) = &packed.sloppy {
-            Box::pin(sloppy.store(coordinator)).await?;
+        if let Some(sloppy) = &packed.sloppy
+            && let Err(why) = Box::pin(sloppy.store(coordinator, self.quorum)).await
+        {
+            // Only a fenced part can keep a holder from delivering them.
+            return Err(if packed.fenced.is_empty() {
+                Ended::with(ballot::unknown(&why))
+            } else {
+                Ended::Aborted
+            });
         }
         if let Err(ended) = self.act(std::mem::take(&mut packed.prepares)).await {
             self.leave();
@@ -257,7 +264,8 @@ impl<'a> Runner<'a> {
     ) -> Result<(), Ended> {
         let (coordinator, quorum, mut is_delivered) = (self.coordinator, self.quorum, true);
         if let Some(sloppy) = &packed.sloppy {
-            is_delivered = Box::pin(sloppy.deliver(coordinator, &self.coordinators, quorum)).await;
+            let participant = |region| self.coordinators.get(&region).copied();
+            is_delivered = Box::pin(sloppy.deliver(coordinator, participant, quorum)).await;
         }
         let participants = std::mem::take(&mut self.participants);
         let action = |node: &NodeId| {

@@ -1,6 +1,6 @@
 //! The parts of a step in regions that have no majority of owners on this side of a cut. See rule 20 (sloppy parts).
 //!
-//! Nobody can reject such a part, so the fenced parts alone decide whether the step commits. Before that, several nodes store one
+//! Nobody can reject such a part, so the fenced parts alone decide whether the step commits. Before that, W nodes store one
 //! intent with all sloppy parts. Each of them delivers it unless the runner reports having done so. Deltas merge, so delivering
 //! twice does no harm.
 
@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::acceptor;
@@ -19,13 +20,12 @@ use crate::metrics;
 use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
-use crate::replica::Intake;
 use crate::replication::Coordinator;
 use crate::replication::vetted::Vetted;
 use crate::replication::write::WriteError;
 use crate::replication::write::fan_out::Nodes;
 
-/// A runner's intent with the sloppy parts of its step.
+/// The intent with the sloppy parts of a step.
 pub(super) struct SloppyParts {
     intent: Intent,
     /// The nodes that store it.
@@ -43,15 +43,6 @@ impl SloppyParts {
         let Some((&id, further)) = parts.split_first() else {
             return Ok(None);
         };
-        let view = coordinator.view.load();
-        let mut holders: Nodes = view
-            .replica_slots(id.region)
-            .iter()
-            .map(|slot| slot.node)
-            .chain([view.me])
-            .collect();
-        holders.sort_unstable();
-        holders.dedup();
         let pieces = coordinator.replica.pages().pieces_of(&mut deltas)?;
         let intent = Intent {
             id,
@@ -60,13 +51,35 @@ impl SloppyParts {
             replies: Bytes::new(),
             pieces,
         };
-        Ok(Some(SloppyParts { intent, holders }))
+        Ok(Some(SloppyParts::new(coordinator, intent)))
     }
 
-    /// Has the holders store the intent. One that does not answer may have it all the same, so the step goes on.
-    pub async fn store(&self, coordinator: &Arc<Coordinator>) -> Result<(), Fault> {
-        coordinator.replica.intake().check_takes(Intake::Removals)?;
-        let deadline = Instant::now() + coordinator.timeout / 2;
+    fn new(coordinator: &Coordinator, intent: Intent) -> SloppyParts {
+        let view = coordinator.view.load();
+        let mut holders: Nodes = view
+            .replica_slots(intent.id.region)
+            .iter()
+            .map(|slot| slot.node)
+            .chain([view.me])
+            .collect();
+        holders.sort_unstable();
+        holders.dedup();
+        SloppyParts { intent, holders }
+    }
+
+    /// Has the holders store the intent. Nothing may be delivered unless this succeeds: a lost disk could take the rest with it.
+    pub async fn store(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        quorum: Quorum,
+    ) -> Result<(), WriteError> {
+        let region = self.intent.id.region;
+        let owners = coordinator.view.load().ring.owner_count(region);
+        let need = coordinator
+            .quorums
+            .write_with(region.db, quorum, owners)
+            .replicas;
+        let deadline = Instant::now() + coordinator.timeout;
         let storing = self.holders.iter().map(|node| {
             ask(
                 coordinator,
@@ -77,29 +90,49 @@ impl SloppyParts {
                 deadline,
             )
         });
-        join_all(storing).await;
+        let (mut storing, mut have) = (storing.collect::<FuturesUnordered<_>>(), 0);
+        while have < need {
+            let answer = storing
+                .next()
+                .await
+                .ok_or(WriteError::FewAcks { have, need })?;
+            have += usize::from(matches!(answer, StepResponse::Done));
+        }
         Ok(())
     }
 
-    /// Delivers the parts to their participants. Returns whether each has reached `quorum`.
+    /// Delivers each part to the `receiver` for its region. Returns whether all have reached `quorum`.
     pub async fn deliver(
         &self,
         coordinator: &Arc<Coordinator>,
-        participants: &BTreeMap<Region, NodeId>,
+        receiver: impl Fn(Region) -> Option<NodeId>,
         quorum: Quorum,
     ) -> bool {
-        let is_delivered = deliver(
-            coordinator,
-            &self.intent,
-            |region| participants.get(&region).copied(),
-            quorum,
-        )
-        .await;
+        let (intent, mut by_node) = (&self.intent, BTreeMap::<Option<NodeId>, Vec<Region>>::new());
+        for part in intent.parts() {
+            by_node
+                .entry(receiver(part.region))
+                .or_default()
+                .push(part.region);
+        }
+        let deadline = Instant::now() + coordinator.timeout * 2;
+        let answers = by_node.into_iter().map(|(node, regions)| async move {
+            let request = StepRequest::Deliver {
+                intent: intent.clone(),
+                regions,
+                quorum,
+            };
+            Some(ask(coordinator, node?, request, deadline).await)
+        });
+        let is_delivered = join_all(answers)
+            .await
+            .iter()
+            .all(|answer| matches!(answer, Some(StepResponse::Done)));
         for node in self.holders.iter().filter(|_| is_delivered) {
             drop(call(
                 coordinator,
                 *node,
-                StepRequest::Delivered { id: self.intent.id },
+                StepRequest::Delivered { id: intent.id },
             ));
         }
         is_delivered
@@ -108,36 +141,10 @@ impl SloppyParts {
 
 /// Delivers a committed intent that its runner has left behind. Returns whether it may be removed.
 pub async fn finish(coordinator: &Arc<Coordinator>, intent: &Intent) -> bool {
+    let parts = SloppyParts::new(coordinator, intent.clone());
     let receiver = |region: Region| coordinator.view.load().coordinator(region.partition);
-    deliver(coordinator, intent, receiver, Quorum::PLAIN).await
-}
-
-async fn deliver(
-    coordinator: &Arc<Coordinator>,
-    intent: &Intent,
-    receiver: impl Fn(Region) -> Option<NodeId>,
-    quorum: Quorum,
-) -> bool {
-    let mut by_node = BTreeMap::<Option<NodeId>, Vec<Region>>::new();
-    intent.parts().for_each(|part| {
-        by_node
-            .entry(receiver(part.region))
-            .or_default()
-            .push(part.region)
-    });
-    let deadline = Instant::now() + coordinator.timeout * 2;
-    let answers = by_node.into_iter().map(|(node, regions)| async move {
-        let request = StepRequest::Deliver {
-            intent: intent.clone(),
-            regions,
-            quorum,
-        };
-        Some(ask(coordinator, node?, request, deadline).await)
-    });
-    join_all(answers)
-        .await
-        .iter()
-        .all(|answer| matches!(answer, Some(StepResponse::Done)))
+    parts.store(coordinator, Quorum::PLAIN).await.is_ok()
+        && parts.deliver(coordinator, receiver, Quorum::PLAIN).await
 }
 
 /// Answers [`StepRequest::Deliver`].
