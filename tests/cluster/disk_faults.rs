@@ -1,5 +1,4 @@
-//! Disks that fail or hang below a running node. The faults are injected with strace; without it
-//! the tests are skipped, and say so.
+//! Disks that fail or hang below a running node. The faults are injected with strace.
 
 use std::fs;
 use std::path::PathBuf;
@@ -19,7 +18,6 @@ const HANGS: &str = "delay_enter=300000000";
 struct Injection(Child);
 
 impl Injection {
-    /// None, and a word on why, if processes cannot be traced here.
     fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Injection {
         let mut command = Command::new("strace");
         let (trace, inject) = (format!("trace={calls}"), format!("inject={calls}:{fault}"));
@@ -41,13 +39,15 @@ impl Injection {
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         let mut child = command.spawn().expect("strace is not installed");
-        let traced = || {
-            fs::read_to_string(format!("/proc/{pid}/status"))
-                .unwrap()
-                .contains("TracerPid:\t0\n")
+        // strace attaches to one thread after the other.
+        let has_untraced_thread = || {
+            let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap().flatten();
+            threads
+                .filter_map(|thread| fs::read_to_string(thread.path().join("status")).ok())
+                .any(|status| status.contains("TracerPid:\t0\n"))
         };
         let began = Instant::now();
-        while traced() {
+        while has_untraced_thread() {
             assert!(
                 child.try_wait().unwrap().is_none() && began.elapsed() < TIMEOUT,
                 "strace may not trace other processes here"
