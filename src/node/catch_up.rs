@@ -384,6 +384,7 @@ impl CatchUp {
     fn has_heard_enough(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
+            let write = self.core.coordinator.least_copies(owners.len(), write);
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
             let heard = |id: &NodeId| {
                 recollection
@@ -412,6 +413,7 @@ impl CatchUp {
     fn lacks_owners(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let lacks = |(region, write): (Region, usize), owners: &[NodeId]| {
+            let write = self.core.coordinator.least_copies(owners.len(), write);
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
             let votes = owners
                 .iter()

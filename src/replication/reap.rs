@@ -23,7 +23,7 @@ use super::read::Asking;
 use super::repair::throttle::Work;
 use super::step::{entry, takeover};
 use super::write::fan_out::Nodes;
-use super::{Coordinator, MAX_HOPS, Task, arguments};
+use super::{Coordinator, Task, arguments};
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::cluster::ClusterView;
@@ -110,10 +110,7 @@ impl Coordinator {
     async fn reap_by_steps(self: &Arc<Self>, db: Db, expired: &[Expired]) -> bool {
         let looks = expired.iter().map(|Expired { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
-            let task = Task {
-                hops: MAX_HOPS,
-                ..Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN)
-            };
+            let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
             Some(self.finish(self.start(task)).await).filter(|finished| !finished.reply.is_error())
         });
         join_all(looks).await.iter().all(Option::is_some)

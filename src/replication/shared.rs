@@ -125,6 +125,15 @@ impl CoordinatorCore {
             .await
     }
 
+    /// On how many of its owners a write may be when clients first see it. A step commits at a majority, even if W is more.
+    pub fn least_copies(&self, owners: usize, write: usize) -> usize {
+        if self.view.load().has_steps() {
+            write.min(owners / 2 + 1)
+        } else {
+            write
+        }
+    }
+
     /// The region of a key.
     pub fn region_of(&self, db: Db, key: &[u8]) -> Region {
         Region {

@@ -121,8 +121,11 @@ def death_and_return():
     # On a busy machine the node takes longer to start.
     began = time.monotonic()
     while {node.port for node in client.get_primaries()} != set(FACES) and time.monotonic() - began < 60:
-        client.incr("counter:0")
+        # Keys of every node: the one that sent the client for the slots may have known of the return before the one it asked.
+        for number in range(20):
+            client.incr(f"counter:{number}")
         time.sleep(0.1)
+    equal(sorted(node.port for node in connect().get_primaries()), sorted(FACES))
     equal({node.port for node in client.get_primaries()}, set(FACES))
 
 

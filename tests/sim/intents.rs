@@ -321,6 +321,34 @@ fn a_step_that_a_reader_has_missed_does_not_return_with_its_coordinator() {
     });
 }
 
+#[test]
+fn an_owner_that_has_lost_a_step_does_not_count_again_without_it_even_if_writes_ask_for_all() {
+    simulate(async {
+        let mut config = SimConfig {
+            spread: false,
+            ..config(3, 3, 4)
+        };
+        config.options.write_quorum = 3;
+        let rig = Rig {
+            world: started(config, 1).await,
+            bug: None,
+        };
+        assert_eq!(rig.say(0, "SET a old").await, Reply::ok());
+        rig.world.crash(2, Crash::Kill);
+        assert!(rig.say(0, "SET a new").await.is_error());
+        assert_eq!(rig.say(0, "GET a").await, Reply::bulk("new"));
+        rig.world.crash(0, Crash::Kill);
+        rig.world.crash(1, Crash::Wipe);
+        (1..3).for_each(|at| rig.world.start(at));
+        sleep(LONG).await;
+        assert_ne!(rig.say(2, "GET a").await, Reply::bulk("old"));
+        rig.world.start(0);
+        sleep(LONG).await;
+        assert_eq!(rig.say(2, "GET a").await, Reply::bulk("new"));
+        rig.world.end();
+    });
+}
+
 /// Node 0 reaches the others, which do not reach it and replace it.
 async fn depose_unnoticed(rig: &Rig) {
     rig.network(|to, _| {

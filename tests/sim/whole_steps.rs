@@ -3,8 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use redynamo::base::id::{Db, Region};
+use redynamo::commands::core::session::{ClientMode, Quorum};
+use redynamo::lua::Program;
+use redynamo::replication::scripts::script;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
@@ -130,6 +134,52 @@ fn a_long_queue_of_steps_across_coordinators_refuses_nobody() {
             began.elapsed() > world.config.options.peer_timeout * 10,
             "the queue was too short to show anything"
         );
+        world.end();
+    });
+}
+
+/// A draft asserts that it never issues a dot which one of its rows already has.
+#[test]
+fn a_script_overwrites_an_undeclared_key_that_was_written_while_it_ran() {
+    simulate(async {
+        let world = &cluster(5).await;
+        let keys = &five_keys(world)[..2];
+        let (busy, declared) = (
+            format!("{{{}}}busy", keys[1]),
+            Vec::from_iter(keys.iter().cloned().map(Bytes::from)),
+        );
+        // Each pointer takes a round trip.
+        assert_eq!(
+            send(
+                world,
+                0,
+                &format!("MSET {busy}1 {busy}2 {busy}2 {busy}3 {busy}3 {busy}")
+            )
+            .await,
+            Reply::ok()
+        );
+        let text = "local key = ARGV[1] .. 1 for _ = 1, 3 do key = redis.call('GET', key) end return redis.call('SET', key, 'script')";
+        let program = Arc::new(Program::new(text.into()).unwrap()).into();
+        let task = script::task(
+            Db(0),
+            Quorum::PLAIN,
+            &program,
+            false,
+            None,
+            &declared[0],
+            (&declared, &[busy.clone().into()]),
+        );
+        let coordinator = world.node(0).unwrap().0.coordinator.clone();
+        for round in 0..20 {
+            let running =
+                coordinator.start_step(task.clone(), ClientMode::Standalone, script::needs_more);
+            let writing = async {
+                sleep(Duration::from_millis(round % 5)).await;
+                send(world, 1, &format!("SET {busy} client")).await
+            };
+            let (ran, written) = join(coordinator.finish(running), writing).await;
+            assert_eq!((ran.reply, written), (Reply::ok(), Reply::ok()));
+        }
         world.end();
     });
 }

@@ -263,7 +263,13 @@ impl Run<'_> {
     async fn read(&mut self, queries: BTreeSet<Query>, waits: bool) -> Result<(), Ended> {
         let mut by_node = BTreeMap::<NodeId, Vec<Query>>::new();
         for query in queries {
-            self.plan.heads.extend(RowKey::head_of(query.row()));
+            // A further key may have been written since its region's dots were read, and the draft's must come after those.
+            if RowKey::head_of(query.row()).is_some_and(|head| self.plan.heads.insert(head))
+                && let Some(region) =
+                    RowKey::region_of(query.row(), self.coordinator.replica.partitions())
+            {
+                self.runner.rows.regions.remove(&region);
+            }
             by_node
                 .entry(self.coordinator_of(query.row())?)
                 .or_default()

@@ -32,7 +32,7 @@ impl HeldTerms {
 
     /// Learns the terms that this node may have granted and forgotten, and says whether enough of `peers` answered.
     ///
-    /// N − W other owners know each such term, so any W others include one of them. If W = N no claim needs a grant.
+    /// N − W other owners know each such term, so any W others include one of them. If W = N only a fence needs grants.
     pub async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
         let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
         let answers = join_all(peers.iter().copied().map(ask)).await;
@@ -44,7 +44,7 @@ impl HeldTerms {
             };
             let informants = owners.iter().filter(|id| told.get(id) == Some(&true));
             !owners.contains(&view.me)
-                || write >= owners.len()
+                || self.core.least_copies(owners.len(), write) >= owners.len()
                 || informants.count() >= write
                 || !owners.iter().any(is_awaited)
         };
