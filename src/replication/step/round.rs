@@ -30,7 +30,8 @@ use crate::replication::load::Entered;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step, Trace};
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::under_way::UnderWay;
+use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 
 /// The most commands of a round, and their bytes. More would keep the first ones waiting.
 const MOST: (usize, usize) = (128, 256 << 10);
@@ -392,7 +393,7 @@ impl Round {
 
     async fn run(mut self, coordinator: Arc<Coordinator>) {
         trace::note(Step::Locked);
-        let mut noted = Vec::new();
+        let (mut noted, _under_way) = (Vec::new(), self.note_if_large(&coordinator));
         while !self.jobs.is_empty() {
             let dropped = match self.evaluate(&coordinator, &mut noted) {
                 Ok((evaluated, deltas)) => {
@@ -418,6 +419,23 @@ impl Round {
                 .remove(at)
                 .end(&coordinator, Started::Done(error.into()));
         }
+    }
+
+    /// Has other nodes wait for all regions of a job with very many keys. One that gave up on a forwarded write would have its
+    /// region fenced anew, which aborts the job.
+    fn note_if_large(&self, coordinator: &Coordinator) -> Vec<UnderWay> {
+        let large = self
+            .jobs
+            .iter()
+            .filter(|job| job.keys.len() >= MANY_ARGUMENTS);
+        let regions: BTreeSet<Region> = large
+            .flat_map(|job| &job.keys)
+            .map(|key| key.region(coordinator.replica.partitions()))
+            .collect();
+        regions
+            .into_iter()
+            .map(|region| coordinator.progress.begin(region))
+            .collect()
     }
 
     /// Puts the jobs that can still run here at the head of the queue, and reroutes the others.
