@@ -22,7 +22,7 @@ class Load:
             n = random.randrange(500)
             commands = [("SET", f"key:{n}", "x" * 100, "EX", 3600), ("GET", f"key:{n}"), ("GET", f"none:{n}"), ("DYNAMO.WITH", "R", 2, "GET", f"key:{n}"),
                         ("SET", f"brief:{n}", n, "PX", 100), ("INCR", "visits"), ("HSET", f"user:{n % 50}", "name", n), ("HGETALL", f"user:{n % 50}"),
-                        ("MGET", f"key:{n}", f"none:{n}"), ("PUBLISH", "news", n), ("LPUSH",)]
+                        ("MSET", "last", n, f"last:{n % 20}", n), ("PUBLISH", "news", n), ("LPUSH",)]
             try:
                 wire = wire or Wire(host)
                 wire.pipeline(commands)
