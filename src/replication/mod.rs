@@ -230,6 +230,7 @@ impl Coordinator {
         let streams = ChangeStreams::new(env, committer, peer_latencies.clone(), timeout);
         let env = streams.clone();
         let core = CoordinatorCore::new(env, replica, view, quorums, databases, timeout);
+        scripts.running.report_to(core.progress.clone());
         let given_leases = GivenLeases::new(&core);
         let terms = HeldTerms::new(&core, &given_leases);
         let leases = HeldLeases::new(&core, &terms);

@@ -343,8 +343,16 @@ impl Coordinator {
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
             let later = later.map(|read| read + time_limit);
+            // A large step holds up more regions than it names. Giving up would have this one fenced anew, and abort the step.
+            let behind_a_step = || {
+                let view = self.view.load();
+                self.progress
+                    .later(None)
+                    .filter(|_| view.has_steps() && view.is_live(node))
+            };
             deadline = later
                 .filter(|later| *later > Instant::now())
+                .or_else(behind_a_step)
                 .ok_or(CallError::NoAnswer)?;
         };
         let fetched = self.transfers.fetch_answer(node, answer).await;

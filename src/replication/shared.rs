@@ -14,7 +14,7 @@ use super::Finished;
 use super::Started;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
-use super::under_way::Progress;
+use super::under_way::{Progress, UnderWay};
 use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Health};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
@@ -111,6 +111,12 @@ impl CoordinatorCore {
     pub(crate) fn timeout_for(&self, args: &[Bytes]) -> Duration {
         let bytes: usize = args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum();
         self.timeout + Duration::from_micros(bytes as u64 / LEAST_BYTES_PER_MICRO)
+    }
+
+    /// Moves other tasks off this thread, and has all nodes wait for the large work that begins on it.
+    pub(super) fn begin_large(&self, region: Region) -> UnderWay {
+        self.env.step_aside();
+        self.progress.begin(region)
     }
 
     /// Waits for `work` for so long, and beyond that while large work gets on in a region, or in any.

@@ -61,6 +61,11 @@ impl Progress {
         UnderWay { progress, region }
     }
 
+    /// Whether work that has taken so long should count as large.
+    pub fn is_worth_a_sign(&self, taken: Duration) -> bool {
+        taken > self.timeout / 4
+    }
+
     /// Large work has advanced here.
     pub fn advance(&self, region: Region) {
         self.note_own(region, 0);

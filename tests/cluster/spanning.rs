@@ -1,6 +1,6 @@
 //! Steps whose keys have several coordinators: what operators see of them, large ones, and a kill in their midst.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
@@ -209,6 +209,72 @@ fn a_large_copy_store_or_rename_appears_at_one_moment() {
             seen.extend((0..nodes).map(look));
             seen.dedup();
             assert_eq!(seen, ["9000/9 1/0", after], "{command} on {nodes} nodes");
+        }
+    }
+}
+
+/// Runs `long` at a node that does not coordinate the key `a`, while clients of all nodes write other keys. None may get an error.
+fn beside_other_clients(cluster: &Cluster, long: &[&str]) -> Value {
+    let (first, has_ended) = (coordinator_of(cluster, "a"), &AtomicBool::new(false));
+    scope(|threads| {
+        for at in 0..cluster.nodes.len() {
+            let mut wire = dial(cluster, at);
+            threads.spawn(move || {
+                for n in (0..).take_while(|_| !has_ended.load(Ordering::SeqCst)) {
+                    assert_eq!(wire.say(&format!("SET small{at}:{n} 1")), "OK".into());
+                    sleep(Duration::from_millis(20));
+                }
+            });
+        }
+        let mut wire = dial(cluster, first + 1);
+        let reply = wire.send(&request(long)).and_then(|_| wire.read());
+        has_ended.store(true, Ordering::SeqCst);
+        reply.unwrap()
+    })
+}
+
+#[test]
+fn a_forwarded_script_may_run_for_many_peer_timeouts() {
+    let settings = [
+        "--peer-timeout-ms",
+        "700",
+        "--script-timeout-ms",
+        "6000",
+        "--busy-reply-threshold",
+        "60000",
+    ];
+    let script = "for n = 1, 200 do redis.call('SET', 'k' .. n, 1) end while true do end";
+    let reply = beside_other_clients(&Cluster::of(3, &settings), &["EVAL", script, "1", "a"]);
+    assert!(reply.error().contains("script-timeout-ms"), "{reply:?}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long: writes 300,000 keys in one step"]
+    fn a_step_with_very_many_keys_outlasts_the_clients_that_wait_for_it() {
+        for (nodes, keys) in [(3, 300_000), (5, 60_000)] {
+            let cluster = Cluster::of(
+                nodes,
+                &[
+                    "--peer-timeout-ms",
+                    "700",
+                    "--busy-reply-threshold",
+                    "60000",
+                ],
+            );
+            let names: Vec<_> = (0..keys).map(|n| format!("k{n}")).collect();
+            let pairs = names.iter().flat_map(|name| [name.as_str(), "1"]);
+            let mset: Vec<_> = ["MSET", "a", "1"].into_iter().chain(pairs).collect();
+            assert_eq!(beside_other_clients(&cluster, &mset), "OK".into());
+            let script = format!(
+                "local sum = 0 for n = 0, {keys} - 1 do sum = sum + redis.call('INCR', 'k' .. n) end return sum"
+            );
+            assert_eq!(
+                beside_other_clients(&cluster, &["EVAL", &script, "1", "a"]).int(),
+                2 * keys
+            );
         }
     }
 }

@@ -5,8 +5,8 @@
 //! BUSY once the script has run for `busy-reply-threshold`; peers that want the region's rows are refused at once, and go by
 //! what other replicas have. Everything else goes on. After `script-timeout-ms` it is ended.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,13 +14,14 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 
-use crate::base::id::Region;
+use crate::base::id::{Db, Partition, Region};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::{Answer, CommandError};
 use crate::env::Env;
 use crate::lua::Overseer;
 use crate::model::Fault;
 use crate::replica::Busy;
+use crate::replication::under_way::{Progress, UnderWay};
 use crate::resp::Reply;
 
 /// After this a script is slow.
@@ -51,6 +52,8 @@ pub struct Running {
     slow: AtomicBool,
     /// When it next makes sure that others go on with its thread's work, in milliseconds since it began.
     aside: AtomicU64,
+    /// Keeps other nodes waiting for it, and for the commands behind it.
+    under_way: Mutex<Option<UnderWay>>,
     all: Arc<All>,
     env: Arc<dyn Env>,
 }
@@ -65,6 +68,7 @@ struct All {
     threshold_ms: AtomicU64,
     /// After how many one is ended.
     timeout_ms: AtomicU64,
+    progress: OnceLock<Arc<Progress>>,
 }
 
 /// The scripts that run on a node.
@@ -82,6 +86,7 @@ impl Drop for RunGuard {
             .retain(|other| !Arc::ptr_eq(other, &self.0));
         if self.0.slow.load(Ordering::Relaxed) {
             all.slow.fetch_sub(1, Ordering::Relaxed);
+            self.0.under_way.lock().take();
         }
     }
 }
@@ -113,6 +118,17 @@ impl Running {
         if ran_ms >= self.aside.load(Ordering::Relaxed) {
             self.aside.store(ran_ms * 2, Ordering::Relaxed);
             self.env.step_aside();
+            if let Some(progress) = self.all.progress.get()
+                && progress.is_worth_a_sign(self.duration())
+            {
+                // Across coordinators it holds no region here. Steps wait for a sign in any.
+                let any = Region {
+                    db: Db(0),
+                    partition: Partition(0),
+                };
+                let home = self.regions.lock().first().copied().unwrap_or(any);
+                *self.under_way.lock() = Some(progress.begin(home));
+            }
         }
     }
 
@@ -158,6 +174,11 @@ impl Runnings {
         self.0.timeout_ms.store(ms, Ordering::Relaxed);
     }
 
+    /// Long scripts count as large work from now on.
+    pub fn report_to(&self, progress: Arc<Progress>) {
+        self.0.progress.get_or_init(|| progress);
+    }
+
     /// Notes that a script begins.
     pub fn begin(
         &self,
@@ -181,6 +202,7 @@ impl Runnings {
             killed: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             aside: AtomicU64::new(0),
+            under_way: Mutex::default(),
             all: self.0.clone(),
             env: env.clone(),
         });

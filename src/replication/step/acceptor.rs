@@ -17,7 +17,7 @@ use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
-use crate::replication::Coordinator;
+use crate::replication::{Coordinator, MANY_ARGUMENTS};
 use crate::storage::Ticket;
 
 /// Answers a request of a peer, or of this node. It takes effect before this returns, unless it has pieces to fetch.
@@ -210,6 +210,11 @@ async fn relay(
 /// Applies committed deltas at their coordinator.
 pub(super) async fn apply(coordinator: &Coordinator, deltas: &[Delta]) -> Result<(), Fault> {
     let now = coordinator.env.now_ms();
+    let rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
+    let _under_way = deltas
+        .first()
+        .filter(|_| rows >= MANY_ARGUMENTS)
+        .map(|delta| coordinator.begin_large(delta.region));
     deltas
         .chunks(16)
         .for_each(|some| coordinator.replica.look_at_deltas(some.iter()));

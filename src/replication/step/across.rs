@@ -206,7 +206,7 @@ impl Run<'_> {
         let moment = coordinator.replica.moment(coordinator.env.now_ms());
         let (mut reserved, locked) = (BTreeMap::new(), Instant::now());
         while locked.elapsed() < coordinator.timeout * READING_TIMEOUTS {
-            if locked.elapsed() > coordinator.timeout / 4 {
+            if coordinator.progress.is_worth_a_sign(locked.elapsed()) {
                 coordinator.progress.advance(self.home);
             }
             let Some(evaluated) = self.evaluate(moment)? else {
@@ -326,13 +326,13 @@ impl Run<'_> {
         }
     }
 
-    /// Moves a large step off the threads that serve sockets, and has others wait for it.
     fn note_if_long(&self) -> Option<UnderWay> {
         let rows = self.task.args.len() + self.runner.rows.bytes / ROW_BYTES.min(128);
-        self.coordinator.replica.long_work().is_long(rows).then(|| {
-            self.coordinator.env.step_aside();
-            self.coordinator.progress.begin(self.home)
-        })
+        self.coordinator
+            .replica
+            .long_work()
+            .is_long(rows)
+            .then(|| self.coordinator.begin_large(self.home))
     }
 
     /// Runs the task over the rows that have arrived; `None` if it needs more.

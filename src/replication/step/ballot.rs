@@ -97,10 +97,10 @@ pub(super) fn pack(
     let is_large = deltas
         .iter()
         .any(|(_, delta)| coordinator.transfers.is_large(delta));
-    let _under_way = deltas.first().filter(|_| is_large).map(|(part, _)| {
-        coordinator.env.step_aside();
-        coordinator.progress.begin(part.region)
-    });
+    let _under_way = deltas
+        .first()
+        .filter(|_| is_large)
+        .map(|(part, _)| coordinator.begin_large(part.region));
     let mut groups = BTreeMap::<_, (Vec<Part>, Vec<Delta>)>::new();
     for (part, delta) in deltas {
         groups

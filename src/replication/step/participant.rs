@@ -295,9 +295,11 @@ impl Participant {
             Err(why) => return Ok(failed(Finished::not_done(why))),
         };
 
-        if queries.len() >= crate::replication::MANY_ARGUMENTS {
-            coordinator.env.step_aside();
-        }
+        let is_large = queries.len() >= crate::replication::MANY_ARGUMENTS;
+        let _under_way = regions
+            .first()
+            .filter(|_| is_large)
+            .map(|region| coordinator.begin_large(*region));
         let (mut found, now) = (Vec::new(), coordinator.env.now_ms());
         for (query, key) in queries.iter().zip(keys) {
             let (region, head) = (

@@ -67,6 +67,7 @@ pub(super) struct Round {
     jobs: Vec<Box<Job>>,
     bytes: usize,
     has_script: bool,
+    under_way: Option<UnderWay>,
 }
 
 /// Hashes of scripts that have come to an end here. Any other runs alone: the commands in the round of an endless one would get
@@ -370,6 +371,7 @@ impl Round {
             jobs: Vec::new(),
             bytes: 0,
             has_script: false,
+            under_way: None,
         }
     }
 
@@ -393,7 +395,8 @@ impl Round {
 
     async fn run(mut self, coordinator: Arc<Coordinator>) {
         trace::note(Step::Locked);
-        let (mut noted, _under_way) = (Vec::new(), self.note_if_large(&coordinator));
+        self.under_way = note_if_large(&coordinator, &self.jobs);
+        let mut noted = Vec::new();
         while !self.jobs.is_empty() {
             let dropped = match self.evaluate(&coordinator, &mut noted) {
                 Ok((evaluated, deltas)) => {
@@ -419,23 +422,6 @@ impl Round {
                 .remove(at)
                 .end(&coordinator, Started::Done(error.into()));
         }
-    }
-
-    /// Has other nodes wait for all regions of a job with very many keys. One that gave up on a forwarded write would have its
-    /// region fenced anew, which aborts the job.
-    fn note_if_large(&self, coordinator: &Coordinator) -> Vec<UnderWay> {
-        let large = self
-            .jobs
-            .iter()
-            .filter(|job| job.keys.len() >= MANY_ARGUMENTS);
-        let regions: BTreeSet<Region> = large
-            .flat_map(|job| &job.keys)
-            .map(|key| key.region(coordinator.replica.partitions()))
-            .collect();
-        regions
-            .into_iter()
-            .map(|region| coordinator.progress.begin(region))
-            .collect()
     }
 
     /// Puts the jobs that can still run here at the head of the queue, and reroutes the others.
@@ -472,7 +458,12 @@ impl Round {
         coordinator: &Coordinator,
         noted: &mut Vec<Noted>,
     ) -> Result<(Evaluated, Vec<(Part, Delta)>), Dropped> {
-        let Round { guard, jobs, .. } = self;
+        let Round {
+            guard,
+            jobs,
+            under_way,
+            ..
+        } = self;
         let (steps, replica) = (&coordinator.steps, &coordinator.replica);
         let named: Vec<KeyId> = jobs.iter().flat_map(|job| &job.keys).copied().collect();
         let regions = named.iter().map(|key| key.region(replica.partitions()));
@@ -518,6 +509,7 @@ impl Round {
                 }
             }
             failed.map_or(Ok(()), Err)?;
+            *under_way = note_if_large(coordinator, jobs);
             // Terms before locks: a takeover marks the keys in doubt before it publishes its term.
             let terms = draft
                 .regions()
@@ -675,6 +667,12 @@ impl Round {
             job.end(coordinator, started);
         }
     }
+}
+
+/// Has other nodes wait for a job with very many keys.
+fn note_if_large(coordinator: &Coordinator, jobs: &[Box<Job>]) -> Option<UnderWay> {
+    let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
+    Some(coordinator.begin_large(large.home))
 }
 
 /// Moves the keys that a job has `used` to those that it locks.

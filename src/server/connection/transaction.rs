@@ -281,7 +281,7 @@ impl Connection {
             Some((started, _)) => Some(finished(started).await),
             None => None,
         };
-        // Where stand-ins serve a watched key, the commands of one region are still atomic together.
+        // If a node of 0.2.0 has joined meanwhile, the commands of one region are still atomic together.
         if is_step
             && !self.is_alone
             && at_once.as_ref().is_some_and(|(data, _)| wants_more(data))
