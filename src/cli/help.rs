@@ -1,6 +1,9 @@
 //! The texts of `--help`, as far as clap does not make them: usage, examples, and the directives that people set most; and
 //! `redynamo help`, which has the page of each alert as well, so that an installed program needs no other files.
 
+mod completions;
+mod man_pages;
+
 use std::fmt::Write;
 
 use super::{Invocation, Refusal, command, shown};
@@ -14,8 +17,7 @@ redynamo [CONFIG-FILE] [--DIRECTIVE VALUE ...] [-]
        redynamo ping | wait | status | top | doctor | transfers [--port 6379]
        redynamo layout | join | leave | drain | remove | replace | weight | zone | replicas | where | sync ... [--port 6379]";
 
-const EXAMPLES: &str = "\
-Examples:
+const EXAMPLES: &str = "  \
   redynamo                                     a node on 127.0.0.1:6379, data in ./data
   redynamo local 3                             three nodes on this machine, to try things out
   redynamo status                              the cluster of the node on 127.0.0.1:6379
@@ -91,8 +93,37 @@ pages!(
     "RedynamoWritesFailing",
 );
 
-/// The word that stands for all settings, each with its meaning and default.
-const SETTINGS: &str = "settings";
+type Render = fn() -> String;
+
+/// The texts that are made from the tables of subcommands and settings.
+const GENERATED: [(&str, Render); 6] = [
+    ("settings", example::render),
+    ("redynamo.1", man_pages::program),
+    ("redynamo.conf.5", man_pages::settings),
+    ("bash", completions::bash),
+    ("zsh", completions::zsh),
+    ("fish", completions::fish),
+];
+
+/// What stands below the help of `redynamo help`.
+pub(super) const FILES: &str = "\
+It also prints files to install:
+  redynamo help bash | zsh | fish               completions for that shell
+  redynamo help redynamo.1 | redynamo.conf.5    a man page";
+
+/// What `redynamo help` takes besides subcommands.
+fn topics<'a>() -> impl Iterator<Item = &'a str> + Clone {
+    let generated = GENERATED.into_iter().map(|(name, _)| -> &'a str { name });
+    generated.chain(PAGES.iter().map(|(name, _)| -> &'a str { name }))
+}
+
+/// The usage of a command, without clap's heading.
+fn usage(command: &clap::Command) -> String {
+    let plain = || format!("redynamo {}", command.get_name());
+    command
+        .get_overridden_usage()
+        .map_or_else(plain, ToString::to_string)
+}
 
 /// `redynamo help WORDS`.
 pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
@@ -105,8 +136,11 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
     {
         return Ok(Invocation::Explain((*page).to_owned()));
     }
-    if word == SETTINGS {
-        return Ok(Invocation::Explain(example::render()));
+    if let Some((_, render)) = GENERATED
+        .into_iter()
+        .find(|(name, _)| *name == word.as_str())
+    {
+        return Ok(Invocation::Explain(render()));
     }
     if command().find_subcommand(word).is_none() {
         return Err(Refusal::Other(unknown(word)));
@@ -119,9 +153,7 @@ pub(super) fn about(words: &[String]) -> Result<Invocation, Refusal> {
 pub(super) fn unknown(word: &str) -> String {
     let command = command();
     let subcommands = command.get_subcommands().map(clap::Command::get_name);
-    let known = subcommands
-        .chain([SETTINGS])
-        .chain(PAGES.iter().map(|(name, _)| *name));
+    let known = subcommands.chain(topics());
     let meant = match nearest_of(&word.to_ascii_lowercase(), known) {
         _ if matches!(word, "start" | "run" | "serve") => {
             "'redynamo' alone starts a node".to_owned()
@@ -129,7 +161,7 @@ pub(super) fn unknown(word: &str) -> String {
         _ if matches!(word, "stop" | "shutdown") => {
             "'redis-cli shutdown' or SIGTERM stops a node".to_owned()
         }
-        Some(page) if page == SETTINGS || page.starts_with("Redynamo") => {
+        Some(page) if topics().any(|topic| topic == page) => {
             format!("Did you mean 'redynamo help {page}'?")
         }
         Some(name) => format!("Did you mean 'redynamo {name}'?"),
@@ -141,7 +173,7 @@ pub(super) fn unknown(word: &str) -> String {
 /// What stands below the help of `redynamo`.
 pub(super) fn after() -> String {
     let mut text = format!(
-        "{EXAMPLES}\nDirectives, with their defaults (all of them: redynamo help settings, or CONFIG GET *):\n"
+        "Examples:\n{EXAMPLES}\nDirectives, with their defaults (all of them: redynamo help settings, or CONFIG GET *):\n"
     );
     for directive in SHOWN.iter().filter_map(|name| table::find(name)) {
         let flag = format!("--{} {}", directive.name, example::default(directive));

@@ -500,6 +500,7 @@ fn command() -> Command {
             Command::new("help")
                 .about("Explain a subcommand, all settings, or what to do about an alert")
                 .override_usage("redynamo help [SUBCOMMAND | settings | ALERT]")
+                .after_help(help::FILES)
                 .arg(raw_words()),
         )
         .subcommand(import::subcommand())

@@ -49,6 +49,53 @@ fn version_and_help_go_to_standard_output() {
 }
 
 #[test]
+fn the_man_pages_have_every_subcommand_and_setting() {
+    let help = |topic: &str| text(&redynamo(&["help", topic], "").stdout).replace("\\-", "-");
+    let overview = text(&redynamo(&["--help"], "").stdout);
+    let (_, commands) = overview.split_once("Commands:\n").unwrap();
+    let page = help("redynamo.1");
+    for line in commands.lines().take_while(|line| !line.is_empty()) {
+        let name = line.split_whitespace().next().unwrap();
+        assert!(page.contains(&format!(".B\nredynamo {name}")), "{name}");
+    }
+    assert!(page.contains(".B\n--dry-run\n"));
+    let page = help("redynamo.conf.5");
+    for row in ::redynamo::config::table::GROUPS
+        .iter()
+        .flat_map(|group| group.rows)
+    {
+        let listed = page.contains(&format!(".B\n{} ", row.name));
+        assert_eq!(listed, !row.hidden, "{}", row.name);
+    }
+}
+
+#[test]
+fn bash_completes_subcommands_flags_and_values() {
+    let script = text(&redynamo(&["help", "bash"], "").stdout);
+    for (typed, offered) in [
+        ("doc", "doctor"),
+        ("--check-c", "--check-config"),
+        ("x.conf --read-q", "--read-quorum"),
+        ("local 3 --appendfsync e", "everysec"),
+        ("--protected-mode ''", "no yes"),
+        ("import --dry", "--dry-run"),
+        ("status --dry", ""),
+        ("leave node-1 --cace", "--cacert"),
+        ("layout com", "commit"),
+        ("help RedynamoNodeD", "RedynamoNodeDown"),
+        // Nothing is offered, so that bash goes on to file names.
+        ("--dir ''", ""),
+    ] {
+        let line = format!("COMP_WORDS=(redynamo {typed})");
+        let tab = "COMP_CWORD=$((${#COMP_WORDS[@]} - 1)); _redynamo; echo \"${COMPREPLY[*]}\"";
+        let mut bash = std::process::Command::new("bash");
+        bash.arg("-c").arg([script.as_str(), &line, tab].join("\n"));
+        let output = bash.output().unwrap();
+        assert_eq!(text(&output.stdout).trim(), offered, "{typed}");
+    }
+}
+
+#[test]
 fn an_unknown_directive_ends_the_program_with_code_1_and_a_suggestion() {
     let output = redynamo(&["--maxmemry", "1gb"], "");
     assert_eq!(output.status.code(), Some(1));
