@@ -20,7 +20,12 @@ pub(super) fn program() -> String {
     let command = command();
     let mut page = Roff::new("redynamo", 1, env!("CARGO_PKG_DESCRIPTION"));
     page.section("SYNOPSIS");
-    page.lines(&usage(&command));
+    for (at, line) in usage(&command).lines().enumerate() {
+        if at > 0 {
+            page.request("br");
+        }
+        page.text(line.trim());
+    }
     page.section("DESCRIPTION");
     page.text(DESCRIPTION);
     page.section("OPTIONS");
