@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from machines import BARE, network
+from machines import BARE, control_group, network
 from manual import Shell, eventually
 
 BASE = "localhost/bare-debian"
@@ -58,11 +58,15 @@ def engine(directory: Path, files: Path) -> Iterator[Shell]:
     script = f"""mount --bind {directory}/resolv.conf /etc/resolv.conf
         mount -t cgroup2 none /sys/fs/cgroup
         mount -t tmpfs none /run
-        exec podman system service --time 0 {socket} 2>log"""
-    with network("engine") as name:
+        podman system service --time 0 {socket} 2>log & wait"""
+    with network("engine") as name, control_group(name) as group:
         inside = [*storage.way, "ip", "netns", "exec", name]
         shell = Shell(*inside, "env", "-C", str(files), f"BASH_ENV={directory}/bashrc", f"DOCKER_CONFIG={directory}")
-        with subprocess.Popen([*inside, "bash", "-ec", script], cwd=directory) as service:
+        # In the root control group, Podman would move all of the machine's processes to another. And its monitors would
+        # outlive it by minutes, were they not in a PID namespace.
+        confined = ["sh", "-ec", f'echo $$ >{group}/cgroup.procs; exec "$@"', "sh", *inside,
+                    "unshare", "--pid", "--kill-child", "--mount-proc"]
+        with subprocess.Popen([*confined, "bash", "-ec", script], cwd=directory) as service:
             try:
                 eventually(lambda: shell("docker ps"))
                 try:
@@ -70,4 +74,4 @@ def engine(directory: Path, files: Path) -> Iterator[Shell]:
                 finally:
                     shell("docker rm --all --force --time 0")
             finally:
-                service.terminate()
+                service.kill()
