@@ -64,7 +64,7 @@ fn serve(settings: Settings, said: &str) -> ExitCode {
         Ok(handle) => settings.watch(move |config| handle.set_level(config.log_level)),
         Err(error) => return ended(Err(error)),
     }
-    let result = runtime::run(settings);
+    let result = runtime::run(settings, cli::import::load_at_start);
     // The operator will look for the reason in the log file.
     if let (Err(error), Some(_)) = (&result, &config.log_file) {
         tracing::error!("{error}");

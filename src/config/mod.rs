@@ -15,6 +15,7 @@ pub mod example;
 mod later;
 mod overview;
 mod redis;
+mod redis_files;
 mod rewrite;
 mod schedule;
 mod settings;
@@ -32,6 +33,7 @@ mod words;
 
 pub use backup::{BackupConfig, BucketConfig, SharedLocation};
 pub use error::{ConfigError, Origin, nearest_of};
+pub use redis_files::RedisFiles;
 pub use schedule::Schedule;
 pub use settings::Settings;
 pub use source::{Sources, without};

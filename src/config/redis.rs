@@ -4,8 +4,7 @@
 
 use super::special;
 use super::table::{
-    Directive, Meaning, Mutability, Mutability::Fixed, Mutability::Live, Mutability::Protected,
-    bytes, int, ours,
+    Directive, Meaning, Mutability, Mutability::Fixed, Mutability::Live, bytes, int, ours,
 };
 use super::value::SettingKind;
 
@@ -65,7 +64,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("activerehashing", SettingKind::Bool, "yes", Live),
     ignored("always-show-logo", SettingKind::Bool, "no", Fixed),
     hidden("aof-disable-auto-gc", SettingKind::Bool, "no", Live),
-    ignored("aof-load-truncated", SettingKind::Bool, "yes", Live),
     ignored(
         "aof-rewrite-incremental-fsync",
         SettingKind::Bool,
@@ -75,9 +73,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("aof-timestamp-enabled", SettingKind::Bool, "no", Live),
     ignored("aof-use-rdb-preamble", SettingKind::Bool, "yes", Live),
     ignored("aof_rewrite_cpulist", SettingKind::Text, "", Fixed).alias("aof-rewrite-cpulist"),
-    ignored("appenddirname", SettingKind::Text, "appendonlydir", Fixed),
-    ignored("appendfilename", SettingKind::Text, "appendonly.aof", Fixed),
-    ignored("appendonly", SettingKind::Bool, "no", Live),
     ignored(
         "auto-aof-rewrite-min-size",
         bytes(0, LONG),
@@ -149,7 +144,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ),
     ignored("crash-log-enabled", SettingKind::Bool, "yes", Live),
     ignored("crash-memcheck-enabled", SettingKind::Bool, "yes", Live),
-    ignored("dbfilename", SettingKind::Text, "dump.rdb", Protected),
     ignored("disable-thp", SettingKind::Bool, "yes", Fixed),
     ignored("dynamic-hz", SettingKind::Bool, "yes", Live),
     ignored(

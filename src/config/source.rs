@@ -588,7 +588,7 @@ mod tests {
         let settings = from_text(text).unwrap();
         assert_eq!(
             settings.notes(),
-            ["Directives without meaning here, ignored: save, appendonly, replica-priority"]
+            ["Directives without meaning here, ignored: save, replica-priority"]
         );
         assert_eq!(value(&settings, "save"), "900 1 300 10");
         assert_eq!(value(&from_text("save").unwrap(), "save"), "");

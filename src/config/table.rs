@@ -405,6 +405,16 @@ const DATA: &[Directive] = &[
         .doc("Memory for requests and replies of 1 MB and more; what does not fit is refused. 0: a quarter of maxmemory if that \
               is set, else 60 % of what there is."),
     ours("databases", int(1, INT), "16", Fixed).doc("Number of databases that SELECT can choose from."),
+    ours("dbfilename", SettingKind::Text, "dump.rdb", Protected)
+        .doc("An RDB file in dir, which a new node loads if it founds a cluster. It is never written."),
+    ours("appendonly", SettingKind::Bool, "no", Live)
+        .doc("Whether such a node loads Redis' AOF instead of its RDB file. Writes are stored either way."),
+    ours("appendfilename", SettingKind::Text, "appendonly.aof", Fixed)
+        .doc("The name of that AOF."),
+    ours("appenddirname", SettingKind::Text, "appendonlydir", Fixed)
+        .doc("The directory in dir that has its manifest and parts."),
+    ours("aof-load-truncated", SettingKind::Bool, "yes", Live)
+        .doc("Whether an AOF whose last command is cut off is loaded without that command."),
 ];
 
 const BACKUPS: &[Directive] = &[

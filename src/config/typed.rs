@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::backup::BackupConfig;
 use super::overview;
+use super::redis_files::RedisFiles;
 use super::texts::{Unfit, Values};
 use super::tls::TlsConfig;
 use super::types::{
@@ -117,6 +118,8 @@ pub struct Config {
     pub max_in_flight: Option<u64>,
     /// Databases that SELECT can choose from.
     pub databases: u32,
+    /// What a new node loads.
+    pub redis_files: RedisFiles,
     /// Where backups are kept, and when they are made.
     pub backup: BackupConfig,
     /// Whether background work is held back while commands are slow.
@@ -284,6 +287,7 @@ impl Config {
             max_in_flight: Some(values.number("max-in-flight")?).filter(|bytes| *bytes > 0),
             maxmemory: Some(values.number("maxmemory")?).filter(|bytes| *bytes > 0),
             databases: values.number("databases")?,
+            redis_files: RedisFiles::read(values),
             backup: BackupConfig::read(values)?,
             background_throttle: values.yes("background-throttle"),
             background_limit: Some(values.milliseconds("background-limit-ms")?)

@@ -17,8 +17,10 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
-use super::StartError;
+use super::keeper::OpenStore;
 use super::meeting::Introduction;
+use super::{StartError, end};
+use crate::cluster::Membership;
 use crate::config::Config;
 use crate::node::Node;
 use crate::storage::{Change, Durability, Space, Store, StoreError, format};
@@ -73,20 +75,28 @@ impl From<StartError> for Halt {
     }
 }
 
+/// Stops a node that another cluster has claimed, and decides how it goes on. Writes end before the
+/// check whether it holds data.
+pub fn end_claimed(
+    node: &Node,
+    life: OpenStore,
+    config: &Config,
+    claim: ClusterClaim,
+) -> Result<Halt, StartError> {
+    let store = life.store.clone();
+    end(node, life)?;
+    Ok(judge(node, &*store, config, claim))
+}
+
 /// What becomes of a node that has ended since another cluster claims it.
-pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
+fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClaim) -> Halt {
     let replica = node.replica();
     let keys: u64 = replica
         .regions()
         .map(|region| replica.tally(region).keys)
         .sum();
     if keys == 0 {
-        tracing::warn!(
-            "Nothing was written here: this node begins anew, and joins {} ({})",
-            claim.at,
-            claim.clusters
-        );
-        return Halt::BeginAnew(Some(claim.at).filter(|at| !config.join.contains(at)));
+        return give_way(config, claim);
     }
     // Or it would serve again until it is dialled.
     let rival = Change::put(Space::Node, RIVAL_KEY, claim.at.clone().into_bytes());
@@ -98,6 +108,16 @@ pub fn judge(node: &Node, store: &dyn Store, config: &Config, claim: ClusterClai
         &claim,
         &format!("{keys} key{}", if keys == 1 { "" } else { "s" }),
     ))
+}
+
+/// Has a node to which no client has written join the cluster that claims it.
+pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
+    tracing::warn!(
+        "Nothing was written here: this node begins anew, and joins {} ({})",
+        claim.at,
+        claim.clusters
+    );
+    Halt::BeginAnew(Some(claim.at).filter(|at| !config.join.contains(at)))
 }
 
 /// Where another cluster was that claimed this node.
@@ -138,6 +158,24 @@ pub fn begin_anew(config: &Config, join: Option<String>) -> StartError {
     StartError(format!(
         "This program could not be started anew: {error}; start it again"
     ))
+}
+
+/// What was fixed when the cluster was founded is not changed by a configuration.
+pub fn note_fixed(config: &Config, membership: &Membership) {
+    if membership.partitions.count() != config.partitions {
+        let count = membership.partitions.count();
+        tracing::info!(
+            "partitions: the cluster was founded with {count}; {} is not used",
+            config.partitions
+        );
+    }
+    if membership.replicas != config.replicas {
+        tracing::info!(
+            "replicas: the cluster has {}; {} is not used",
+            membership.replicas,
+            config.replicas
+        );
+    }
 }
 
 /// The `join` list, as it resolves at the start.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! begin: listeners (a port in use is said first) → pid file → clients are told to wait → store → identity, members (or join)
-//!        → rows → committer threads → links → node → clients are served → supervisor is told
+//!        → rows → committer threads → links → node → Redis' files → clients are served → supervisor is told
 //! end:   others coordinate, and clients go to them → node's loops → clocks written → committer drained and synced
 //!        → mark says "in order"
 //! ```
@@ -13,6 +13,7 @@ mod discovery;
 mod disk_probe;
 pub mod env;
 mod files;
+pub mod first_load;
 mod founding;
 mod guard;
 mod healing;
@@ -42,7 +43,8 @@ use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
-use self::founding::{Claims, ClusterClaim, Halt, Seeds};
+use self::first_load::{FirstLoad, LoadFile};
+use self::founding::{Claims, Halt, Seeds, end_claimed, note_fixed};
 use self::healing::{give_up_store, unreadable};
 use self::keeper::{Ended, Keeper, OpenStore};
 use self::links::Links;
@@ -104,7 +106,7 @@ impl StartError {
 }
 
 /// Runs a node until it is told to stop.
-pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
+pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError> {
     let config = settings.config();
     tracing::info!(
         "redynamo is starting: version {}, pid {}",
@@ -127,16 +129,20 @@ pub fn run(settings: Arc<Settings>) -> Result<(), StartError> {
     lower_maxclients(&settings);
     // Shared, so that a signal during the first attempt ends the second.
     let stop = Arc::new(Notify::new());
-    match attempt(settings.clone(), stop.clone()) {
+    match attempt(settings.clone(), stop.clone(), importer) {
         Err(error) if healing::is_start_repeated(&config) => {
             tracing::error!("{error}");
-            attempt(settings, stop)
+            attempt(settings, stop, importer)
         }
         ended => ended,
     }
 }
 
-fn attempt(settings: Arc<Settings>, stop: Arc<Notify>) -> Result<(), StartError> {
+fn attempt(
+    settings: Arc<Settings>,
+    stop: Arc<Notify>,
+    importer: LoadFile,
+) -> Result<(), StartError> {
     let config = settings.config();
     let renames = Renames::of(settings.renamed_commands()).map_err(StartError)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -146,7 +152,7 @@ fn attempt(settings: Arc<Settings>, stop: Arc<Notify>) -> Result<(), StartError>
         .thread_name("redynamo-io")
         .build()
         .map_err(StartError::because)?;
-    let ended = runtime.block_on(serve(settings, renames, stop));
+    let ended = runtime.block_on(serve(settings, renames, stop, importer));
     // Whatever still runs on these threads has nothing left to say.
     if healing::is_start_repeated(&config) {
         // The next attempt needs the ports.
@@ -190,6 +196,7 @@ async fn serve(
     settings: Arc<Settings>,
     renames: Option<Renames>,
     stop: Arc<Notify>,
+    importer: LoadFile,
 ) -> Result<(), Halt> {
     let config = settings.config();
     watch_for_the_end(&config, &stop)?;
@@ -235,6 +242,7 @@ async fn serve(
         last_life,
         returning,
         founded,
+        load,
     } = joined;
     server
         .read_users(&*store)
@@ -254,12 +262,23 @@ async fn serve(
     node.members.keep_membership();
     server.go_over_to(node.clone());
     node.start();
+    if let Some(load) = &load {
+        tokio::select! {
+            biased;
+            () = stop.notified() => return Ok(()),
+            loaded = load.run(&server, importer) => loaded?,
+        }
+    }
     listeners.serve_peers(&current, &links, &introduction);
     tokio::select! {
         biased;
         () = stop.notified() => return Ok(end(&node, life)?),
         why = node.members.dismissed() => return Ok(end_dismissed(&node, life, why)?),
-        claim = introduction.claimed(&current) => return Err(end_claimed(&node, life, &config, claim)?),
+        claim = introduction.claimed(&current) => return Err(match load {
+            // All its keys are from the file, which stays.
+            Some(_) => end(&node, life).map(|()| founding::give_way(&config, claim))?,
+            None => end_claimed(&node, life, &config, claim)?,
+        }),
         () = look_around(&current, &links, &introduction, founded) => {}
     }
     tokio::spawn(discovery::keep_searching(
@@ -381,19 +400,6 @@ fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
         Err(error) => return Err(StartError(format!("not stopped in order: {error}"))),
     }
     Ok(())
-}
-
-/// Stops a node that another cluster has claimed, and decides how it goes on. Writes end before the
-/// check whether it holds data.
-fn end_claimed(
-    node: &Node,
-    life: OpenStore,
-    config: &Config,
-    claim: ClusterClaim,
-) -> Result<Halt, StartError> {
-    let store = life.store.clone();
-    end(node, life)?;
-    Ok(founding::judge(node, &*store, config, claim))
 }
 
 /// Stops a node that is no member any more, and must not start again as one. One that was told to
@@ -596,6 +602,7 @@ struct Joined {
     returning: bool,
     /// This node has made the cluster just now, and others may be reached from here.
     founded: bool,
+    load: Option<FirstLoad>,
 }
 
 /// The members: as stored, as told by the cluster that this node joins, or this node alone.
@@ -630,6 +637,7 @@ async fn members(
             last_life,
             returning: false,
             founded: false,
+            load: None,
         });
     }
     if !config.join.is_empty()
@@ -646,6 +654,7 @@ async fn members(
             membership.members.len()
         );
         note_fixed(config, &membership);
+        first_load::skip(config, "this node has joined a cluster");
         server::users::store_joined(store, &users).map_err(StartError::because)?;
         let me = adopt(store, &membership, me)?;
         let id = me.id;
@@ -658,6 +667,7 @@ async fn members(
             last_life: u64::MAX,
             returning: former.is_some(),
             founded: false,
+            load: None,
         });
     }
     let partitions = Partitions::new(config.partitions).ok_or_else(|| {
@@ -680,13 +690,15 @@ async fn members(
         members: [(id, me)].into(),
         layouts: Layouts::default(),
     };
-    let founded = config.cluster_secret.is_some();
+    let load = FirstLoad::prepare(config)?;
+    let founded = config.cluster_secret.is_some() || load.is_some();
     Ok(Joined {
         membership,
         me: id,
         last_life: 0,
         returning: false,
         founded,
+        load,
     })
 }
 
@@ -759,24 +771,6 @@ fn take_place(membership: &mut Membership, me: Member) -> Result<(), StartError>
         },
     );
     Ok(())
-}
-
-/// What was fixed when the cluster was founded is not changed by a configuration.
-fn note_fixed(config: &Config, membership: &Membership) {
-    if membership.partitions.count() != config.partitions {
-        let count = membership.partitions.count();
-        tracing::info!(
-            "partitions: the cluster was founded with {count}; {} is not used",
-            config.partitions
-        );
-    }
-    if membership.replicas != config.replicas {
-        tracing::info!(
-            "replicas: the cluster has {}; {} is not used",
-            membership.replicas,
-            config.replicas
-        );
-    }
 }
 
 fn node_options(config: &Config) -> NodeOptions {

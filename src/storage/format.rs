@@ -8,6 +8,7 @@
 //! rows/       sorted tables
 //! blobs/      large values
 //! NODE, damaged/   see `aside`
+//! FORMAT.loading, redynamo-load/   in place of FORMAT while Redis' files are loaded; the importer's state
 //! backups/    copies of what a node held, by name
 //! ```
 //!
@@ -45,6 +46,8 @@ const OLDEST_FORMAT: u32 = 2;
 
 const FORMAT: &str = "FORMAT";
 const FORMAT_NEW: &str = "FORMAT.new";
+const FORMAT_LOADING: &str = "FORMAT.loading";
+const LOAD_STATE: &str = "redynamo-load";
 const LOCK: &str = "LOCK";
 const MARK: &str = "MARK";
 const MARK_NEW: &str = "MARK.new";
@@ -60,9 +63,6 @@ pub const BACKUPS: &str = "backups";
 const MADE_LATER: [&str; 4] = [ROWS, WAL, MARK, BLOBS];
 /// The files and folders that make up a store.
 pub(super) const STORE_FILES: [&str; 5] = [FORMAT, MARK, ROWS, WAL, BLOBS];
-
-/// Where Redis saves its data.
-const LEFT_BY_REDIS: [&str; 3] = ["dump.rdb", "appendonlydir", "appendonly.aof"];
 
 const FORMAT_MAGIC: &str = "redynamo data directory";
 const MARK_MAGIC: u32 = 0x5244_4d4b;
@@ -215,12 +215,6 @@ impl DataDir {
         };
         if fresh {
             dir.begin()?;
-            if let Some(name) = LEFT_BY_REDIS.iter().find(|name| path.join(name).exists()) {
-                let dir = path.display();
-                tracing::warn!(
-                    "{dir} has a {name}: what a Redis saved is not read here, and stays as it is"
-                );
-            }
         }
         Ok(dir)
     }
@@ -320,11 +314,18 @@ impl DataDir {
         remove_dir(&self.rows())?;
         remove_dir(&self.wal())?;
         remove_dir(&self.path.join(BLOBS))?;
+        remove_dir(&self.path.join(LOAD_STATE))?;
         for name in [MARK, MARK_NEW] {
             remove_file(&self.path.join(name))?;
         }
         let note = self.path.join(FORMAT_NEW);
         write_synced(&note, encode_format().as_bytes()).map_err(OpenError::io(&note))?;
+        // Last, and after a sync: until then it shows that the files above are ours.
+        let loading = self.path.join(FORMAT_LOADING);
+        if exists(&loading)? {
+            self.sync_paths()?;
+            remove_file(&loading)?;
+        }
         self.sync_paths()
     }
 
@@ -352,13 +353,32 @@ pub fn start_over(path: &Path) -> Result<(), OpenError> {
     sync_dir(path).map_err(OpenError::io(path))
 }
 
+/// Makes the open, empty store at `path` provisional: until [`finish_load`], the next opening discards it, and earlier
+/// releases refuse it. Returns a place for temporary files, which goes either way.
+pub fn begin_load(path: &Path) -> Result<PathBuf, OpenError> {
+    rename_synced(path, FORMAT, FORMAT_LOADING)?;
+    Ok(path.join(LOAD_STATE))
+}
+
+/// Keeps what was written since [`begin_load`]. The store must be synced.
+pub fn finish_load(path: &Path) -> Result<(), OpenError> {
+    remove_dir(&path.join(LOAD_STATE))?;
+    rename_synced(path, FORMAT_LOADING, FORMAT)
+}
+
+fn rename_synced(dir: &Path, from: &str, to: &str) -> Result<(), OpenError> {
+    fs::rename(dir.join(from), dir.join(to))
+        .and_then(|()| sync_dir(dir))
+        .map_err(OpenError::io(dir))
+}
+
 /// A directory without FORMAT is made one, so that what would be written over must not be there.
 fn refuse_strangers(path: &Path) -> Result<(), OpenError> {
     for name in MADE_LATER {
         let taken = exists(&path.join(name))?;
         // A process that makes it now has one of both; the lock will tell.
         let ours = (name != MARK && exists(&path.join(FORMAT_NEW))?) || exists(&path.join(FORMAT))?;
-        if taken && !ours {
+        if taken && !ours && !exists(&path.join(FORMAT_LOADING))? {
             return Err(OpenError::NotOurs {
                 dir: path.to_owned(),
                 name,

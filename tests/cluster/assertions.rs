@@ -94,7 +94,7 @@ fn serve_and_fail(flags: &str) {
     };
     let settings = Arc::new(sources.load().unwrap());
     log::start(&settings.config()).unwrap();
-    thread::spawn(move || runtime::run(settings));
+    thread::spawn(move || runtime::run(settings, redynamo::cli::import::load_at_start));
     let mut orders = stdin().lines();
     if orders.next().is_none() {
         return;

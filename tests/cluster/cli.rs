@@ -132,7 +132,7 @@ fn a_configuration_can_be_checked_without_starting_a_node() {
     let output = redynamo(
         &[
             "--check-config",
-            "--appendonly",
+            "--activedefrag",
             "yes",
             "--daemonize",
             "no",
@@ -143,7 +143,7 @@ fn a_configuration_can_be_checked_without_starting_a_node() {
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     let said = text(&output.stdout);
     assert!(
-        said.contains("ignored: appendonly") && said.contains("127.0.0.1:7000"),
+        said.contains("ignored: activedefrag") && said.contains("127.0.0.1:7000"),
         "{said}"
     );
     assert_eq!(

@@ -96,7 +96,7 @@ const LARGE: [(&str, &str, usize); 3] = [
 /// What is written into the two strings afterwards, and where. It lies in sectors over them.
 const PATCH: (usize, &str) = (70_000, "patched");
 
-fn unpack(archive: &str, into: &Path) {
+pub fn unpack(archive: &str, into: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/frozen")
         .join(archive);

@@ -109,7 +109,6 @@ fn the_first_start_takes_no_offence_at_other_files_nor_at_its_own_log_and_pid_fi
         &["--logfile", "redis.log", "--pidfile", "redis.pid"],
     );
     fs::create_dir(&node.dir).unwrap();
-    fs::write(node.dir.join("dump.rdb"), "REDIS0011").unwrap();
     fs::write(node.dir.join("letter.txt"), "dear").unwrap();
     for _ in 0..2 {
         node.serve();
@@ -125,12 +124,6 @@ fn the_first_start_takes_no_offence_at_other_files_nor_at_its_own_log_and_pid_fi
     assert_eq!(
         log.matches("Ready to accept connections").count(),
         2,
-        "{log}"
-    );
-    assert_eq!(
-        log.matches("has a dump.rdb: what a Redis saved is not read here")
-            .count(),
-        1,
         "{log}"
     );
     assert_eq!(fs::read(node.dir.join("letter.txt")).unwrap(), b"dear");

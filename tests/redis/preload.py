@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Imports the RDB file that a redis.conf names into its directory, since a node loads none when it starts.
+"""Imports the RDB file that a redis.conf names into its directory, since only a new node loads one, and the
+suite uses a directory more than once.
 
     tests/redis/preload.py BINARY CONFIG
 """

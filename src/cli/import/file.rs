@@ -38,12 +38,7 @@ impl Copier<'_> {
         if self.at.phase != Phase::New {
             self.job.say("Continuing the import where it stopped.");
         }
-        self.postpones = end > head_end;
-        if self.postpones {
-            self.load_log(input, head_end, end)?;
-        } else {
-            self.load_head(input, head_end)?;
-        }
+        self.load_checked(input, head_end, end)?;
         self.progress.lock().has_suspects = !self.state.is_empty(Table::Suspect)?;
         match flaw {
             Some(ImportError::Unreadable { why, .. }) if self.job.options.partial => {
@@ -54,8 +49,18 @@ impl Copier<'_> {
         }
     }
 
+    /// Writes the snapshot that ends at `head_end`, and the commands from there to `end`.
+    pub fn load_checked(&mut self, input: &Input, head_end: u64, end: u64) -> Result<()> {
+        self.postpones = end > head_end;
+        if self.postpones {
+            self.load_log(input, head_end, end)
+        } else {
+            self.load_head(input, head_end)
+        }
+    }
+
     /// Finds the end of the last whole command or transaction.
-    fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
+    pub fn check_commands(&mut self, input: &Input, start: u64) -> Result<Checked> {
         self.progress
             .lock()
             .begin(ImportStage::Checking, input.size);

@@ -63,6 +63,12 @@ impl Input {
         Ok(())
     }
 
+    pub fn is_in_last_part(&self, offset: u64) -> bool {
+        self.parts
+            .last()
+            .is_some_and(|(_, size)| offset >= self.size - size)
+    }
+
     pub fn unreadable(&self, why: impl Into<rdb::RdbError>) -> ImportError {
         ImportError::Unreadable {
             what: self.name.clone(),
@@ -178,6 +184,9 @@ fn listed_in(manifest: &Path) -> io::Result<Vec<PathBuf>> {
             (Some(file), Some("i")) => parts.push(manifest.with_file_name(file)),
             _ => return Err(io::Error::other("its manifest is damaged")),
         }
+    }
+    if parts.is_empty() {
+        return Err(io::Error::other("its manifest names no file"));
     }
     Ok(parts)
 }

@@ -11,6 +11,7 @@ use super::error::{ImportError, Result};
 use super::options::{Import, Origin};
 use super::target::TargetFacts;
 use crate::cli::survey::Entrance;
+use crate::runtime::first_load::OwnNode;
 
 /// The pause between two attempts.
 pub const PAUSE: Duration = Duration::from_millis(200);
@@ -19,6 +20,8 @@ pub struct Job {
     pub options: Import,
     /// The node of the target that the user named.
     pub entrance: Entrance,
+    /// The target instead of `entrance`, if the import runs within a node.
+    pub own_node: Option<OwnNode>,
     pub facts: TargetFacts,
     pub bar: ProgressBar,
     /// Apply what the source has done until now, then end.
@@ -62,9 +65,13 @@ impl Job {
         }
     }
 
-    /// Prints a line above the progress bar. A closed output must not end the import.
+    /// Prints a line above the progress bar, or logs it. A closed output must not end the import.
     pub fn say(&self, line: &str) {
-        let _ = self.bar.suspend(|| writeln!(stdout(), "{line}"));
+        if self.own_node.is_some() {
+            tracing::info!("{line}");
+        } else {
+            let _ = self.bar.suspend(|| writeln!(stdout(), "{line}"));
+        }
     }
 }
 

@@ -11,6 +11,7 @@
 //! twice: a key whose write has an unknown outcome is replaced by a fresh copy. A marker written with each batch would
 //! not do, since a node that dies may have stored a batch that no other has, and bring it back when it returns.
 
+mod at_start;
 mod batch;
 mod copier;
 mod directory;
@@ -47,6 +48,7 @@ use parking_lot::Mutex;
 use tokio::signal::unix::{SignalKind, signal};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::at_start::load_at_start;
 use self::copier::Copier;
 use self::directory::{ImportIdentity, StateDirectory};
 use self::error::{ImportError, Result};
@@ -80,7 +82,7 @@ impl Import {
                 .collect(),
             Origin::File(path) => vec![Part::File(Input::open(path, path.display().to_string())?)],
         };
-        let facts = match TargetFacts::ask(&entrance) {
+        let facts = match TargetFacts::ask(&entrance, None) {
             Err(ImportError::TargetUnavailable(_)) if self.dry_run => TargetFacts::default(),
             facts => facts?,
         };
@@ -98,6 +100,7 @@ impl Import {
         let job = Job {
             options: self,
             entrance,
+            own_node: None,
             facts,
             bar,
             finishing: false.into(),

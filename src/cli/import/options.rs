@@ -149,6 +149,21 @@ impl Filter {
 }
 
 impl Import {
+    /// The import of a file, without any option.
+    pub(super) fn of_file(path: PathBuf) -> Import {
+        Import {
+            origin: Origin::File(path),
+            filter: Filter::default(),
+            policy: Policy::Fail,
+            dry_run: false,
+            list_omitted: false,
+            partial: false,
+            restart: false,
+            state: None,
+            retry: RETRY,
+        }
+    }
+
     /// Takes the import's own words out; those that name the target stay.
     pub fn take(words: &mut Vec<String>) -> Result<Import, Refusal> {
         let mut filter = Filter::take(words)?;

@@ -88,6 +88,9 @@ impl Copier<'_> {
                 }));
             }
             Some(_) => format!("key longer than {MAX_KEY_BYTES} bytes"),
+            None if self.job.own_node.is_some() => {
+                format!("database {db} needs a higher 'databases'")
+            }
             None => {
                 format!("database {db} has no place in the target; give it one with --db {db}:N")
             }

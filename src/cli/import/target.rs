@@ -15,6 +15,7 @@ use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::{Entrance, SurveyedNode};
 use crate::resp::Reply;
 use crate::ring::Partitions;
+use crate::runtime::first_load::OwnNode;
 
 /// A node serves each connection on one thread.
 const LANES_PER_NODE: usize = 2;
@@ -41,8 +42,8 @@ impl Default for TargetFacts {
 }
 
 impl TargetFacts {
-    pub fn ask(entrance: &Entrance) -> Result<TargetFacts> {
-        let mut node = open(entrance)?;
+    pub fn ask(entrance: &Entrance, own: Option<&OwnNode>) -> Result<TargetFacts> {
+        let mut node = open(entrance, own)?;
         let info = text(&checked(node.ask(&["INFO", "everything"]))?);
         let unfit = |what| {
             ImportError::TargetRefuses(format!(
@@ -116,8 +117,12 @@ fn checked(reply: io::Result<Reply>) -> Result<Reply, Failure> {
     }
 }
 
-fn open(entrance: &Entrance) -> Result<Connection, Failure> {
-    let mut node = Connection::open(entrance).map_err(|error| {
+fn open(entrance: &Entrance, own: Option<&OwnNode>) -> Result<Connection, Failure> {
+    let opened = match own {
+        Some(own) => own.connect().map(Connection::over),
+        None => Connection::open(entrance),
+    };
+    let mut node = opened.map_err(|error| {
         let why = format!("{}: {}", entrance.address, describe(&error));
         if error.kind() == ErrorKind::PermissionDenied {
             Failure::Fatal(why)
@@ -174,7 +179,7 @@ impl<'a> ImportTarget<'a> {
     }
 
     fn connect_through(&mut self, first: &Entrance) -> Result<(), Failure> {
-        let members = checked(open(first)?.ask(&["DYNAMO.NODES"]))?;
+        let members = checked(open(first, self.job.own_node.as_ref())?.ask(&["DYNAMO.NODES"]))?;
         self.members = items(&members)
             .iter()
             .map(|member| first.at(&SurveyedNode::of(member)))
@@ -206,7 +211,7 @@ impl<'a> ImportTarget<'a> {
     fn add_lanes(&mut self, entrance: &Entrance, name: &str) -> Result<(), Failure> {
         let first = self.lanes.len();
         for _ in 0..LANES_PER_NODE {
-            let mut node = open(entrance)?;
+            let mut node = open(entrance, self.job.own_node.as_ref())?;
             // Behind a tunnel, the address that a member announces may lead to another cluster.
             let info = text(&checked(node.ask(&["INFO", "redynamo"]))?);
             if info_field(&info, "cluster_id") != Some(&self.job.facts.cluster_id) {

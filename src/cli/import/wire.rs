@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +33,8 @@ pub(super) use args;
 
 pub struct Connection {
     pub input: BufReader<Box<dyn Duplex>>,
-    socket: TcpStream,
+    /// For setting timeouts; a connection within the process has none.
+    socket: Option<TcpStream>,
 }
 
 impl Connection {
@@ -51,7 +53,7 @@ impl Connection {
         };
         let mut connection = Connection {
             input: BufReader::with_capacity(BUFFER, stream),
-            socket,
+            socket: None,
         };
         let greeting = match (
             entrance
@@ -75,13 +77,24 @@ impl Connection {
                 _ => io::Error::other(one_line(&why)),
             });
         }
-        connection.socket.set_write_timeout(Some(SILENCE))?;
+        socket.set_write_timeout(Some(SILENCE))?;
+        connection.socket = Some(socket);
         connection.set_read_timeout(SILENCE)?;
         Ok(connection)
     }
 
+    /// A connection that needs no login.
+    pub fn over(socket: UnixStream) -> Connection {
+        Connection {
+            input: BufReader::with_capacity(BUFFER, Box::new(socket)),
+            socket: None,
+        }
+    }
+
     pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.socket.set_read_timeout(Some(timeout))
+        self.socket
+            .as_ref()
+            .map_or(Ok(()), |socket| socket.set_read_timeout(Some(timeout)))
     }
 
     pub fn output(&mut self) -> impl Write {

@@ -12,7 +12,7 @@ use crate::process::{Cluster, eventually};
 use crate::wire::{Value, request};
 
 /// An AOF of commands that are separated by `; `.
-fn aof(lines: &str) -> Vec<u8> {
+pub fn aof(lines: &str) -> Vec<u8> {
     lines
         .split("; ")
         .flat_map(|line| request(&line.split(' ').collect::<Vec<_>>()))

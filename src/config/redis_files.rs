@@ -1,0 +1,33 @@
+//! Where a Redis with these settings keeps its data.
+
+use std::path::{Path, PathBuf};
+
+use super::texts::Values;
+
+/// The files that Redis reads at its start, relative to `dir`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RedisFiles {
+    /// The RDB file.
+    pub rdb: PathBuf,
+    /// The manifest of a multi-part AOF.
+    pub manifest: PathBuf,
+    /// The AOF of a Redis before 7.0.
+    pub single_aof: PathBuf,
+    /// Whether the AOF counts, and not the RDB file.
+    pub uses_aof: bool,
+    /// Whether the AOF may end within a command.
+    pub accepts_truncated: bool,
+}
+
+impl RedisFiles {
+    pub(super) fn read(values: &Values) -> RedisFiles {
+        let aof = values.named("appendfilename");
+        RedisFiles {
+            rdb: values.named("dbfilename").into(),
+            manifest: Path::new(values.named("appenddirname")).join(format!("{aof}.manifest")),
+            single_aof: aof.into(),
+            uses_aof: values.yes("appendonly"),
+            accepts_truncated: values.yes("aof-load-truncated"),
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Loads the RDB file or AOF that Redis left in the directory of a node that founds a cluster.
+//!
+//! The importer does the work, as a client within this process. Neither clients nor peers are served meanwhile, so the
+//! store holds nothing else, and an unfinished load is simply discarded at the next start ([`format::begin_load`]).
+
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+use super::StartError;
+use crate::commands::Session;
+use crate::config::{Config, Requirement, Sources};
+use crate::server::Server;
+use crate::storage::format;
+use crate::tls::Stream;
+
+/// The importer, which belongs to the command line. It blocks.
+pub type LoadFile = fn(&FirstLoad, OwnNode) -> Result<(), StartError>;
+
+/// What a new node loads.
+#[derive(Clone)]
+pub struct FirstLoad {
+    /// The file, or the manifest of a multi-part AOF.
+    pub path: PathBuf,
+    /// Whether it is an AOF.
+    pub is_aof: bool,
+    /// `aof-load-truncated`
+    pub accepts_truncated: bool,
+    /// The importer's state directory.
+    pub state: PathBuf,
+}
+
+/// Connects to the node of this process without a port.
+pub struct OwnNode {
+    /// A server of its own: it is open while the other says `LOADING`, and has none of its users, renamed commands
+    /// and limits for clients.
+    server: Arc<Server>,
+    runtime: Handle,
+}
+
+impl OwnNode {
+    fn beside(public: &Arc<Server>) -> Result<OwnNode, StartError> {
+        let sources = Sources {
+            flags: vec![format!("--databases={}", public.node().options().databases)],
+            ..Sources::default()
+        };
+        let settings = Arc::new(sources.load().map_err(StartError::because)?);
+        let server = Server::new(public.current.clone(), settings, Arc::default(), None);
+        // A new server applies its settings to the node, which must keep the real ones.
+        public.go_over_to(public.node());
+        Ok(OwnNode {
+            server,
+            runtime: Handle::current(),
+        })
+    }
+
+    /// A new connection with all rights.
+    pub fn connect(&self) -> io::Result<UnixStream> {
+        let _context = self.runtime.enter();
+        let (client, served) = UnixStream::pair()?;
+        served.set_nonblocking(true)?;
+        let stream = Stream::Unix(tokio::net::UnixStream::from_std(served)?);
+        let id = self.server.clients.next_id();
+        let session = Session::new(id, String::new(), String::new(), true);
+        tokio::spawn(self.server.clone().serve(stream, Requirement::No, session));
+        Ok(client)
+    }
+}
+
+impl FirstLoad {
+    /// Chooses the file as Redis does. If there is one, the store becomes provisional.
+    pub(super) fn prepare(config: &Config) -> Result<Option<FirstLoad>, StartError> {
+        let files = &config.redis_files;
+        let (chosen, why_not_the_other) = if files.uses_aof {
+            (find_aof(config), "with 'appendonly yes' only an AOF is")
+        } else {
+            (find(config, &files.rdb), "that needs 'appendonly yes'")
+        };
+        if chosen.is_none() || !files.uses_aof && find_aof(config).is_some() {
+            skip(config, why_not_the_other);
+        }
+        let Some(path) = chosen else { return Ok(None) };
+        Ok(Some(FirstLoad {
+            path,
+            is_aof: files.uses_aof,
+            accepts_truncated: files.accepts_truncated,
+            state: format::begin_load(&config.dir).map_err(StartError::because)?,
+        }))
+    }
+
+    /// Loads the file into the node of `server`, and makes the result durable.
+    pub(super) async fn run(
+        &self,
+        server: &Arc<Server>,
+        importer: LoadFile,
+    ) -> Result<(), StartError> {
+        tracing::info!("Loading {}", self.path.display());
+        let own = OwnNode::beside(server)?;
+        let (load, node) = (self.clone(), server.node());
+        let dir = server.settings.config().dir.clone();
+        let memory = tokio::spawn(server.clone().watch_memory());
+        let loaded = spawn_blocking(move || {
+            importer(&load, own)?;
+            let committer = node.replica().committer();
+            Handle::current()
+                .block_on(committer.wait(committer.last()))
+                .map_err(StartError::because)?;
+            committer.sync().map_err(StartError::because)?;
+            format::finish_load(&dir).map_err(StartError::because)
+        })
+        .await;
+        memory.abort();
+        loaded.map_err(StartError::because)??;
+        tracing::info!(
+            "Loaded {}; it is left as it is, and will not be read again",
+            self.path.display()
+        );
+        Ok(())
+    }
+}
+
+/// Warns that Redis' data in a new node's directory is not loaded, if there is any.
+pub(super) fn skip(config: &Config, why: &str) {
+    if let Some(path) = find_aof(config).or_else(|| find(config, &config.redis_files.rdb)) {
+        let path = path.display();
+        tracing::warn!(
+            "{path} is not loaded: {why}. If you need its keys, run 'redynamo import {path}'"
+        );
+    }
+}
+
+fn find_aof(config: &Config) -> Option<PathBuf> {
+    let files = &config.redis_files;
+    find(config, &files.manifest).or_else(|| find(config, &files.single_aof))
+}
+
+/// A file in a directory that cannot be searched counts as present, so that the node does not start empty.
+fn find(config: &Config, name: &Path) -> Option<PathBuf> {
+    let path = config.dir.join(name);
+    (name.file_name().is_some() && path.try_exists().unwrap_or(true)).then_some(path)
+}
