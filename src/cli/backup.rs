@@ -15,7 +15,10 @@ use crate::resp::Reply;
 /// How often to ask whether a node is through.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What a restore with `anew` counts.
+/// The words after `redynamo restore`.
+pub(super) const RESTORE_USAGE: &str = "NAME [anew|replace|users] [match PATTERN] [partial]";
+
+/// What a restore with `anew` or `replace` counts.
 const KEY_COUNTS: &[&str] = &["keys-written", "keys-existing", "keys-ended"];
 
 /// The outcome of a backup or a restore.
@@ -151,20 +154,35 @@ pub(super) async fn list(client: &mut NodeClient) -> io::Result<Reply> {
     }
 }
 
-/// Restores the backup `name`: through the node of `client` if that can read all files, else on the nodes that have
-/// some. `options` are those of `DYNAMO.RESTORE`.
+/// Restores a backup: through the node of `client` if that can read all files, else on the nodes that have
+/// some. `words` are those of `DYNAMO.RESTORE`.
 pub(super) async fn restore(
     entrance: &Entrance,
     client: &mut NodeClient,
-    name: &str,
-    options: &[&str],
+    words: &[&str],
 ) -> io::Result<Report> {
+    let usage = || {
+        io::Error::other(format!(
+            "redynamo restore {RESTORE_USAGE}; 'match' goes with 'anew' or 'replace'"
+        ))
+    };
+    let (name, options) = words.split_first().ok_or_else(usage)?;
+    let (columns, rest) = match options {
+        ["anew" | "replace", "match", _, rest @ ..] | ["anew" | "replace", rest @ ..] => {
+            (Some(KEY_COUNTS), rest)
+        }
+        ["users", rest @ ..] => (Some(&["users-written"][..]), rest),
+        rest => (None, rest),
+    };
+    let partial = match rest {
+        [] => false,
+        ["partial"] => true,
+        _ => return Err(usage()),
+    };
     let shared = *field(&client.ask(&["DYNAMO.BACKUP"])?, "shared") == Reply::Bool(true);
     let members = client.ask(&["DYNAMO.NODES"])?;
-    let anew = options.contains(&"anew");
-    let reads_all = shared || anew;
-    let partial = options.contains(&"partial");
-    let words = [&["DYNAMO.RESTORE", name], options].concat();
+    let reads_all = shared || columns.is_some();
+    let words = [&["DYNAMO.RESTORE"], words].concat();
     let (mut outcomes, mut warnings) = (Vec::new(), Vec::new());
     for member in items(&members) {
         let node = SurveyedNode::of(member);
@@ -189,6 +207,12 @@ pub(super) async fn restore(
     if let Some(restored) = restored {
         let skipped = outcomes.iter().flat_map(|one| one.list("skipped"));
         warnings.extend(skipped.map(|file| format!("{file} is damaged and was left out")));
+        for (what, mode) in [("users", "users"), ("libraries", "replace")] {
+            let names = restored.list(&format!("{what}-skipped")).join(", ");
+            if !names.is_empty() {
+                warnings.push(format!("These {what} are not as in the backup: {names}. 'redynamo restore {name} {mode}' rolls them back"));
+            }
+        }
         let doubted = restored
             .coverage()
             .filter(|coverage| coverage.complete != Some(true));
@@ -202,7 +226,7 @@ pub(super) async fn restore(
     Ok(Report {
         nodes: outcomes
             .iter()
-            .map(|one| one.row(if anew { KEY_COUNTS } else { &[] }))
+            .map(|one| one.row(columns.unwrap_or_default()))
             .collect(),
         warnings,
         failure: why.map(|why| format!("not all of it was taken in: {why}")),

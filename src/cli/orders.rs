@@ -92,8 +92,8 @@ const QUESTIONS: &[(&str, &str, &str)] = &[
     ("backups", "", "List the backups"),
     (
         "restore",
-        "NAME [anew] [partial]",
-        "Restore a backup into a new cluster, or write its missing keys anew",
+        backup::RESTORE_USAGE,
+        "Restore a backup into a new cluster, bring back deleted keys, or roll back",
     ),
     (
         "scrub",
@@ -241,13 +241,8 @@ impl Order {
                 self.show(&backup::list(client).await?);
                 Ok(true)
             }
-            ["restore", name]
-            | ["restore", name, "anew" | "partial"]
-            | ["restore", name, "anew", "partial"] => {
-                self.conclude(backup::restore(entrance, client, name, &words[2..]).await?)
-            }
+            ["restore", ..] => self.conclude(backup::restore(entrance, client, &words[1..]).await?),
             ["backups", ..] => Err(io::Error::other("redynamo backups")),
-            ["restore", ..] => Err(io::Error::other("redynamo restore NAME [anew] [partial]")),
             ["layout", "stage", "remove" | "replace", ..] => {
                 // Only the new layout is staged: the member is removed at once.
                 warn_of_losses(&client.ask(&[&["DYNAMO.LAYOUT", "PLAN"], &words[2..]].concat())?);

@@ -26,7 +26,7 @@ const UNDECIDED: u8 = 2;
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
 pub const FEATURES: u64 =
-    REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG | STEPS;
+    REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG | STEPS | BACKUP_FORMAT_2;
 
 /// The node reads the outcome of a forwarded command beside its reply ([`crate::peer::Response::Finished`]).
 pub const OUTCOMES: u64 = 1 << 13;
@@ -39,6 +39,9 @@ pub const CLEAR_DOTS: u64 = 1 << 15;
 
 /// The node answers [`crate::peer::Request::BackupCatalog`].
 pub const BACKUP_CATALOG: u64 = 1 << 17;
+
+/// The node reads backups that are compressed and hold users.
+pub const BACKUP_FORMAT_2: u64 = 1 << 23;
 
 /// The node answers [`crate::peer::Request::Step`].
 pub const STEPS: u64 = 1 << 18;

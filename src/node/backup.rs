@@ -37,6 +37,7 @@ use self::site::Site;
 use super::handoff::Handoff;
 use super::membership::Members;
 use super::shared::NodeCore;
+use crate::commands::core::operator::RestoredNames;
 use crate::config::BackupConfig;
 use crate::env::blocking;
 use crate::storage::backup::catalog::DATA;
@@ -81,6 +82,10 @@ pub struct BackupStatus {
     pub keys_existing: u64,
     /// Keys that were not written anew because they have expired, or a file has seen them deleted.
     pub keys_ended: u64,
+    /// What became of its users.
+    pub users: RestoredNames,
+    /// What became of its function libraries, if they were written anew.
+    pub libraries: RestoredNames,
     /// Why it failed.
     pub error: Option<String>,
     /// Damaged files that a partial restore left out.

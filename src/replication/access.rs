@@ -3,6 +3,8 @@
 
 use std::sync::{Arc, Weak};
 
+use futures_util::future::BoxFuture;
+
 use super::Coordinator;
 use crate::commands::Session;
 use crate::commands::acl::{CallSite, Denial, UserRecord, Users};
@@ -15,6 +17,9 @@ pub trait Access: Send + Sync {
 
     /// Takes in records of a peer; answers the commit that stores them.
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError>;
+
+    /// Enforces and stores the changes that were made to [`Access::all_users`], and sends them to all live nodes.
+    fn publish_users(&self) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Counts and logs that a session was refused something in `command`; answers the error for it.
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String;

@@ -1,5 +1,7 @@
 //! Enforces ACL rights: before each command, and when a client's user changes.
 
+use futures_util::future::BoxFuture;
+
 use super::Server;
 use super::host::client_facts;
 use crate::base::id::Db;
@@ -124,6 +126,11 @@ impl Access for Server {
 
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
         self.merge_users(records)
+    }
+
+    fn publish_users(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.enforce(None);
+        Box::pin(self.spread_users())
     }
 
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {

@@ -21,6 +21,8 @@ impl Server {
             keys_written,
             keys_existing,
             keys_ended,
+            users,
+            libraries,
             error,
             skipped,
             coverage,
@@ -74,6 +76,16 @@ impl Server {
             ("keys-written", int(keys_written)),
             ("keys-existing", int(keys_existing)),
             ("keys-ended", int(keys_ended)),
+            ("users-written", int(users.written)),
+            (
+                "users-skipped",
+                Reply::array(users.skipped.into_iter().map(Reply::Bulk)),
+            ),
+            ("libraries-written", int(libraries.written)),
+            (
+                "libraries-skipped",
+                Reply::array(libraries.skipped.into_iter().map(Reply::Bulk)),
+            ),
         ])
     }
 

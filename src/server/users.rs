@@ -119,7 +119,7 @@ impl Server {
         }))
     }
 
-    async fn spread_users(&self) -> Result<(), StoreError> {
+    pub(super) async fn spread_users(&self) -> Result<(), StoreError> {
         // A command whose records another one has taken along waits here until they have arrived.
         let _turn = self.spreading.lock().await;
         let records = self.users.take_unsent();

@@ -13,7 +13,9 @@ use std::io::{self, Read, Write};
 
 pub use self::bucket::Bucket;
 pub use self::directory::BackupDirectory;
-pub use self::file::{BackupReader, BackupWriter, FileSummary, FramePosition, damage};
+pub use self::file::{
+    BackupFormat, BackupReader, BackupWriter, FileSummary, FramePosition, damage,
+};
 
 /// A directory or a bucket. It holds backups by name, and each backup is a flat set of files.
 pub trait Location: Display + Send + Sync {

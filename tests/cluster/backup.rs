@@ -6,6 +6,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use redynamo::base::rng::Rng;
+
 use super::process::{Cluster, Node, TIMEOUT, program};
 use super::wire::{Value, Wire};
 
@@ -20,6 +22,14 @@ fn wait_for_backup(wire: &mut Wire) -> Value {
         assert!(began.elapsed() < TIMEOUT, "{status:?}");
         sleep(Duration::from_millis(20));
     }
+}
+
+/// A text that LZ4 cannot compress.
+pub fn noise(seed: u64, len: usize) -> String {
+    let mut rng = Rng::new(seed);
+    (0..len)
+        .map(|_| char::from(b'!' + rng.below(90) as u8))
+        .collect()
 }
 
 pub fn fill(wire: &mut Wire) {

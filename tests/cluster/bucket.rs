@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use self::mock::{ACCESS_KEY, Fault, Mock};
-use super::backup::{fill, seen, text};
+use super::backup::{fill, noise, seen, text};
 use super::certificates::Certificates;
 use super::process::{Cluster, Node, eventually, program};
 use super::wire::Value;
@@ -96,7 +96,7 @@ fn fill_large(node: &Node) -> Value {
         wire.say(&format!("SET small:{key} {key}"));
     }
     assert_eq!(
-        wire.call(&["SET", "large", &"0123456".repeat(900_000)]),
+        wire.call(&["SET", "large", &noise(0, 6_300_000)]),
         Value::from("OK")
     );
     wire.say("GET large")
@@ -313,7 +313,7 @@ fn a_restore_that_loses_its_bucket_half_way_keeps_what_it_has_and_can_be_repeate
             "HSET",
             &format!("key:{key}"),
             "a",
-            &"x".repeat(100_000),
+            &noise(key, 100_000),
             "b",
             "1",
         ]);

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
+use super::backup::noise;
 use super::bucket::{fails, succeeds};
 use super::process::{ALONE, Cluster, Node, TIMEOUT};
 use super::wire::{Value, Wire, request};
@@ -145,7 +146,7 @@ fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
     let before: Vec<_> = files().collect();
     for key in 0..40 {
         node.wire()
-            .call(&["SET", &format!("key:{key}"), &"x".repeat(100_000)]);
+            .call(&["SET", &format!("key:{key}"), &noise(key, 100_000)]);
     }
     disk.fill(23 << 20);
     wait_until("the node has looked at its disk", || {
@@ -167,7 +168,7 @@ fn a_backup_to_a_full_disk_of_its_own_fails_until_there_is_room() {
     );
     node.serve()
         .wire()
-        .call(&["SET", "key", &"x".repeat(500_000)]);
+        .call(&["SET", "key", &noise(0, 500_000)]);
     disk.fill(100_000);
     fails(&node, "backup b", "No space left on device");
     assert!(!disk.path.join("b").exists());

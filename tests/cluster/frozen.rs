@@ -14,6 +14,7 @@ use redynamo::base::codec::DecodeError;
 use redynamo::cluster::FEATURES;
 use redynamo::peer::{Request, Response};
 
+use super::bucket::{fails, succeeds};
 use super::process::{Node, eventually};
 use super::wire::{Value, Wire};
 
@@ -148,6 +149,34 @@ fn data_of_0_1_0_opens_and_takes_writes() {
         assert_eq!(node.wire().say("INCR count"), Value::Int(43));
         assert_eq!(node.terminate().code(), Some(0));
         assert_eq!(node.serve().wire().say("GET count"), "43".into());
+    }
+}
+
+/// 0.2.0 made this backup of the node in `data-2-d12b6ca.tar.gz`. 0.1.0 wrote the same frames, and no manifest.
+#[test]
+fn backups_of_earlier_releases_are_restored() {
+    for has_manifest in [true, false] {
+        let place = tempfile::tempdir().unwrap();
+        unpack("backup-47040cb.tar.gz", place.path());
+        for file in std::fs::read_dir(place.path().join("frozen/backups/b")).unwrap() {
+            let path = file.unwrap().path();
+            if !has_manifest && path.extension().unwrap() == "json" {
+                std::fs::remove_file(path).unwrap();
+            }
+        }
+        let mut node = Node::new(place.path(), "frozen", &["--partitions", "16"]);
+        let mut wire = node.serve().wire();
+        for (restore, mistake) in [
+            ("restore b", "FLUSHALL"),
+            ("restore b anew", "MSET text 1 stream 2 siblings 3"),
+            ("restore b replace", "XADD stream 7-1 a b"),
+            ("restore b replace", "PING"),
+        ] {
+            succeeds(&node, restore);
+            check(&mut wire, 12);
+            assert!(!wire.say(mistake).is_error());
+        }
+        fails(&node, "restore b users", "it holds no users");
     }
 }
 

@@ -48,6 +48,7 @@ mod redis_rs;
 mod replicas;
 mod reservations;
 mod restart;
+mod rollback;
 mod scripts;
 mod secrets;
 mod see;

@@ -51,6 +51,13 @@ impl UserRecord {
         }
     }
 
+    /// Whether both records go back to the same user, and not just to the same name.
+    pub(super) fn is_related_to(&self, other: &UserRecord) -> bool {
+        self.writes
+            .keys()
+            .any(|actor| other.writes.contains_key(actor))
+    }
+
     fn versions(&self) -> impl Iterator<Item = &Bytes> {
         self.writes
             .values()

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::record::UserRecord;
 use super::user::User;
 use crate::commands::core::credential::PasswordHash;
+use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::DEFAULT_USER;
 
 const DEFAULT: &[u8] = DEFAULT_USER.as_bytes();
@@ -175,6 +176,45 @@ impl Users {
             self.touch();
         }
         changed
+    }
+
+    /// Takes in the records of a backup's files. With `replace`, each of their users becomes what it was.
+    ///
+    /// Otherwise they merge as a peer's would, which undoes no later change. That spares `default` and unrelated users of
+    /// the same name: a merge would lock their clients out.
+    pub fn restore(&self, records: &[UserRecord], replace: bool) -> RestoredNames {
+        let mut saved = BTreeMap::new();
+        for record in records {
+            saved
+                .entry(&record.name)
+                .or_insert_with(|| record.clone())
+                .merge(record);
+        }
+        let mut table = self.table.lock();
+        let mut restored = RestoredNames::default();
+        for (name, record) in saved {
+            let present = |table: &Table| table.records.get(name).and_then(UserRecord::user);
+            let before = present(&table);
+            let merges = *name != DEFAULT
+                && table
+                    .records
+                    .get(name)
+                    .is_none_or(|mine| mine.is_related_to(&record));
+            if merges && table.change(name, |mine| mine.merge(&record)).is_some() {
+                table.unsent.insert(name.clone());
+                self.touch();
+            }
+            match record
+                .user()
+                .filter(|user| present(&table).as_ref() != Some(user))
+            {
+                Some(user) if replace => self.write(&mut table, name, Some(&user)),
+                Some(_) => restored.skipped.push(name.clone()),
+                None => {}
+            }
+            restored.written += u64::from(present(&table) != before);
+        }
+        restored
     }
 
     /// Equal on two nodes that have the same records; 0 where there are none.

@@ -1,5 +1,7 @@
 //! Parsed requests of an operator: members, syncs, backups and layouts.
 
+use bytes::Bytes;
+
 use crate::base::id::{Db, Partition};
 
 /// What an operator asks a node.
@@ -51,6 +53,17 @@ pub struct Restore {
     pub how: Return,
     /// Go on although files are missing or damaged.
     pub partial: bool,
+    /// Only the keys that match, and neither functions nor users.
+    pub pattern: Option<Bytes>,
+}
+
+/// What a restore did with the users, or the function libraries, of a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoredNames {
+    /// How many it has added or changed.
+    pub written: u64,
+    /// Those that still differ from the backup.
+    pub skipped: Vec<Bytes>,
 }
 
 /// How a backup comes back.
@@ -60,6 +73,10 @@ pub enum Return {
     AsItWas,
     /// As new writes, skipping keys that exist.
     Anew,
+    /// As new writes, over keys that exist.
+    Replace,
+    /// Only its users, over those that exist or were removed.
+    Users,
 }
 
 /// What is to be synced.

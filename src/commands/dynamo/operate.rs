@@ -67,9 +67,9 @@ pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handle
     )
     .arity(-2)
     .flags(Flags::ADMIN);
-pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW] [PARTIAL]", Handler::Node(restore))
+pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
-        "Begins to restore a backup; ANEW also brings back keys deleted since, PARTIAL accepts missing or damaged files.",
+        "Begins to restore a backup; ANEW also brings back keys deleted since, REPLACE rolls keys back, USERS rolls users back, PARTIAL accepts missing or damaged files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
@@ -148,20 +148,37 @@ fn backups(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     answer(host, OperatorRequest::BackupList { refresh })
 }
 
-fn restore(call: &Call, _: &Session, host: &dyn Host) -> Answer {
+fn restore(call: &Call, session: &Session, host: &dyn Host) -> Answer {
     let mut rest = call.cursor(first(call));
-    let name = backup_name(rest.expect()?)?;
-    let how = if rest.take("ANEW") {
-        Return::Anew
-    } else {
-        Return::AsItWas
+    let mut restore = Restore {
+        name: backup_name(rest.expect()?)?,
+        how: Return::AsItWas,
+        partial: false,
+        pattern: None,
     };
-    let partial = rest.take("PARTIAL");
-    rest.finish()?;
-    answer(
-        host,
-        OperatorRequest::Restore(Restore { name, how, partial }),
-    )
+    while let Some(word) = rest.next_arg() {
+        match (&word.to_ascii_uppercase()[..], restore.how) {
+            (b"ANEW", Return::AsItWas) => restore.how = Return::Anew,
+            (b"REPLACE", Return::AsItWas) => restore.how = Return::Replace,
+            (b"USERS", Return::AsItWas) => restore.how = Return::Users,
+            (b"MATCH", Return::Anew | Return::Replace) if restore.pattern.is_none() => {
+                restore.pattern = Some(rest.expect()?.clone());
+            }
+            (b"PARTIAL", _) => restore.partial = true,
+            _ => return Err(SYNTAX.into()),
+        }
+    }
+    if restore.how == Return::Users && !may_set_users(session, host) {
+        return Err("NOPERM restoring users also needs the right to run 'acl|setuser'".into());
+    }
+    answer(host, OperatorRequest::Restore(restore))
+}
+
+/// Without this check, a user could restore the rights that were taken from it.
+fn may_set_users(session: &Session, host: &dyn Host) -> bool {
+    let args = &["ACL".into(), "SETUSER".into(), session.user.clone()];
+    host.find_command(b"acl|setuser")
+        .is_some_and(|spec| session.may(&Call { spec, args }, session.db).is_ok())
 }
 
 /// A name, never a path: the client chooses among backups, not among the machine's files.
@@ -244,6 +261,7 @@ pub(in crate::commands) mod tests {
                 name: "nightly_1".into(),
                 how,
                 partial,
+                pattern: None,
             })
         };
         for (line, expected) in [

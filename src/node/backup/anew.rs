@@ -5,6 +5,7 @@
 //! version stays unless one of the files has seen it go.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,13 +15,17 @@ use tokio::time::{sleep, timeout};
 
 use super::frame::{Frame, Gathered};
 use super::{BackupError, BackupInventory, Backups, PEER_TIMEOUT, Site, read_frame};
+use crate::base::glob;
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Cell;
+use crate::commands::acl::UserRecord;
+use crate::commands::core::operator::{Restore, Return};
 use crate::env::CallError;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
 use crate::replication::repair::throttle::Work;
+use crate::replication::scripts::functions::LIBRARIES_KEY;
 use crate::ring::partition::Partitions;
 use crate::storage::backup::{BackupReader, FramePosition};
 
@@ -45,6 +50,7 @@ struct Files {
 struct FileOf {
     source: Source,
     gathered: Gathered,
+    users: Option<Vec<UserRecord>>,
     /// Rows that were read and not taken yet.
     rows: VecDeque<(Bytes, Cell)>,
     /// What its node knew of the region that all files are in; none if that was nothing.
@@ -68,13 +74,15 @@ enum Source {
 }
 
 impl Backups {
-    /// Writes anew the missing keys of a backup that lies in the nodes' own directories.
+    /// Writes anew the keys of a backup that lies in the nodes' own directories.
     pub(super) async fn write_keys_of(
         self: &Arc<Self>,
         found: BackupInventory,
-        partial: bool,
+        restore: &Restore,
     ) -> Result<(), BackupError> {
         let name = &found.entry.name;
+        // Nothing is overwritten from a backup that turns out to be damaged.
+        let verifies = restore.partial || restore.how == Return::Replace;
         let mut intact = Vec::new();
         for (node, files) in found.held {
             for (number, file) in (0..).zip(files) {
@@ -85,7 +93,13 @@ impl Backups {
                         place: FramePosition::default(),
                     })
                 };
-                if partial && let Some(error) = self.find_damage(name, open()).await? {
+                if verifies && let Some(error) = self.find_damage(name, open()).await? {
+                    if !restore.partial {
+                        return Err(BackupError::NeedsPartial(Box::new(BackupError::Damaged {
+                            path: file,
+                            source: io::Error::other(error),
+                        })));
+                    }
                     self.skip(&file, &error);
                 } else {
                     intact.push(open());
@@ -95,14 +109,15 @@ impl Backups {
         if intact.is_empty() {
             return Err(BackupError::AllDamaged);
         }
-        self.write_keys(name, intact).await
+        self.write_all(restore, intact).await
     }
 
-    /// Writes anew the missing keys of a backup in the shared location.
+    /// Writes anew the keys of a backup in the shared location.
     pub(super) async fn write_keys_from(
         self: &Arc<Self>,
         site: &Site,
         files: &[String],
+        restore: &Restore,
     ) -> Result<(), BackupError> {
         let mut opened = Vec::new();
         for file in files {
@@ -111,23 +126,59 @@ impl Backups {
                 self.open_file(site, file).await?,
             )));
         }
-        self.write_keys(&site.name, opened).await
+        self.write_all(restore, opened).await
     }
 
-    /// Reading and writing run side by side, and a failure ends only the reading: a collection that was left half written
-    /// would count as present in the next attempt.
-    async fn write_keys(
+    /// Restores keys, functions and users, as far as `restore` asks for them.
+    async fn write_all(
         self: &Arc<Self>,
-        name: &str,
+        restore: &Restore,
         files: Vec<FileOf>,
     ) -> Result<(), BackupError> {
-        let files = Files {
+        let mut files = Files {
             files,
             partitions: None,
             region: None,
             hiding: Hiding::default(),
             ahead: None,
         };
+        let users = files.read_users(self, &restore.name).await?;
+        if restore.how == Return::Users {
+            return self
+                .restore_users(&users.ok_or(BackupError::NoUsers)?, true)
+                .await;
+        }
+        let libraries = self.write_keys(restore, files).await?;
+        if restore.pattern.is_some() {
+            return Ok(());
+        }
+        self.restore_users(&users.unwrap_or_default(), false)
+            .await?;
+        if let Some(rows) = libraries {
+            let replace = restore.how == Return::Replace;
+            let written = self
+                .core
+                .coordinator
+                .write_libraries_anew(rows, replace)
+                .await;
+            self.backup.lock().libraries =
+                written.map_err(|failed| BackupError::LibrariesNotWritten(failed.error_text()))?;
+        }
+        Ok(())
+    }
+
+    /// Writes the keys, and returns the rows of the function libraries.
+    ///
+    /// Reading and writing run side by side, and a failure ends only the reading: a collection that was left half written
+    /// would count as present in the next attempt.
+    async fn write_keys(
+        self: &Arc<Self>,
+        restore: &Restore,
+        files: Files,
+    ) -> Result<Option<LeafRows>, BackupError> {
+        let name = &restore.name;
+        let found_libraries = OnceLock::new();
+        let libraries = &found_libraries;
         let first_failure = OnceLock::new();
         let failure = &first_failure;
         let keys = stream::unfold(files, |mut files| async move {
@@ -140,24 +191,36 @@ impl Backups {
             }
         });
         let write = |rows| async move {
-            if let Err(error) = self.write_key(rows).await {
+            if let Err(error) = self.write_key(restore, rows, libraries).await {
                 failure.get_or_init(|| error);
             }
         };
         keys.for_each_concurrent(KEYS_AT_ONCE, write).await;
-        first_failure.into_inner().map_or(Ok(()), Err)
+        first_failure
+            .into_inner()
+            .map_or(Ok(found_libraries.into_inner()), Err)
     }
 
-    async fn write_key(self: &Arc<Self>, rows: LeafRows) -> Result<(), BackupError> {
-        let Some(db) = rows
-            .first()
-            .and_then(|(row, _)| row.first())
-            .map(|db| Db(*db))
-        else {
-            return Ok(());
-        };
+    async fn write_key(
+        self: &Arc<Self>,
+        restore: &Restore,
+        rows: LeafRows,
+        libraries: &OnceLock<LeafRows>,
+    ) -> Result<(), BackupError> {
+        let (row, _) = rows.first().ok_or(BackupError::NoKey)?;
+        let RowKey { db, key, .. } = RowKey::decode(row.clone())?;
         if db == Db::OWN {
-            // Functions are not deleted by what deletes keys.
+            // Its other keys are cached scripts.
+            if key == LIBRARIES_KEY {
+                libraries.get_or_init(|| rows);
+            }
+            return Ok(());
+        }
+        if restore
+            .pattern
+            .as_ref()
+            .is_some_and(|pattern| !glob::is_everything(pattern) && !glob::matches(pattern, &key))
+        {
             return Ok(());
         }
         if u16::from(db.0) >= self.core.options.databases {
@@ -169,7 +232,12 @@ impl Backups {
             .throttle
             .take_rows(Work::Repair, count, 0)
             .await;
-        let written = self.core.coordinator.write_anew(db, rows).await;
+        let replace = restore.how == Return::Replace;
+        let written = self
+            .core
+            .coordinator
+            .write_anew(db, &key, rows, replace)
+            .await;
         let mut status = self.backup.lock();
         match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {
             Some(true) => {
@@ -275,6 +343,21 @@ impl Backups {
 }
 
 impl Files {
+    /// Reads each file up to its first region, and returns the users of all; `None` if all are of format 1.
+    async fn read_users(
+        &mut self,
+        backups: &Backups,
+        name: &str,
+    ) -> Result<Option<Vec<UserRecord>>, BackupError> {
+        let mut users = Vec::new();
+        for file in &mut self.files {
+            file.fill(backups, name, (&mut self.partitions, None))
+                .await?;
+            users.extend(file.users.take());
+        }
+        Ok((!users.is_empty()).then(|| users.concat()))
+    }
+
     /// All rows of the next key; empty at the end.
     async fn next_key(&mut self, backups: &Backups, name: &str) -> Result<LeafRows, BackupError> {
         let mut rows: LeafRows = self.ahead.take().into_iter().collect();
@@ -345,6 +428,7 @@ impl FileOf {
         FileOf {
             source,
             gathered: Gathered::default(),
+            users: None,
             rows: VecDeque::new(),
             known: None,
             ahead: None,
@@ -376,6 +460,7 @@ impl FileOf {
                 }
                 Some(Frame::Region(next, known)) => self.ahead = Some((next, known)),
                 Some(Frame::Rows(rows)) => self.rows = rows.into(),
+                Some(Frame::Users(records)) => self.users = Some(records),
                 Some(Frame::Part(_)) => {}
             }
         }

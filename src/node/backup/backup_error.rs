@@ -59,6 +59,12 @@ pub enum BackupError {
     NoDatabase(u8),
     #[error("its files are of different clusters: restore one after the other")]
     MixedClusters,
+    #[error("it holds no users: it was made by a node of 0.2.0 or older, or beside one")]
+    NoUsers,
+    #[error(
+        "its keys are restored, but not its functions: {0}; check FUNCTION LIST, and restore it again"
+    )]
+    LibrariesNotWritten(String),
     #[error("a region was dropped meanwhile: begin again")]
     RegionDropped,
 

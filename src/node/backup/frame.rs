@@ -8,6 +8,7 @@ use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{ClusterId, Region};
 use crate::causality::text::{LargeText, Loan};
 use crate::causality::{Cell, Clock, Text};
+use crate::commands::acl::UserRecord;
 use crate::model::Fault;
 use crate::model::delta::{put_region, read_region};
 use crate::model::text::parts_of;
@@ -25,6 +26,8 @@ pub(super) enum Frame {
         cluster: ClusterId,
         partitions: Partitions,
     },
+    /// All users. It comes before the first region, and not in format 1.
+    Users(Vec<UserRecord>),
     /// A region begins.
     Region(Region, Snapshot),
     /// Rows of the region that began last.
@@ -38,6 +41,7 @@ const ORIGIN: u8 = 0;
 const REGION: u8 = 1;
 const ROWS: u8 = 2;
 const PART: u8 = 3;
+const USERS: u8 = 4;
 
 /// The next rows, about a page of them; none at the end.
 fn page_of(
@@ -135,6 +139,11 @@ impl Frame {
                 out.put_u64(cluster.0);
                 out.put_u16(partitions.count());
             }
+            Frame::Users(records) => {
+                out.put_u8(USERS);
+                put_varint(&mut out, records.len() as u64);
+                out.extend(records.iter().flat_map(UserRecord::encode));
+            }
             Frame::Region(region, known) => {
                 out.put_u8(REGION);
                 put_region(*region, &mut out);
@@ -189,6 +198,10 @@ impl Frame {
                         branches: Vec::new(),
                     },
                 )
+            }
+            USERS => {
+                let records = (0..reader.count()?).map(|_| UserRecord::read(&mut reader));
+                Frame::Users(records.collect::<Decoded<_>>()?)
             }
             PART => Frame::Part(reader.bytes()?),
             ROWS => {

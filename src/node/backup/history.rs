@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::frame::Frame;
 use super::{BackupError, BackupStage, Backups, Site};
 use crate::base::id::{Partition, Region};
+use crate::commands::acl::UserRecord;
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
 use crate::replication::repair::throttle::Work;
@@ -27,11 +28,12 @@ const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 const SIDE_BY_SIDE: usize = 8;
 
 impl Backups {
-    /// Takes in a file; answers which regions it was about.
+    /// Takes in a file, and adds its users to `users`; answers which regions it was about.
     pub(super) async fn read_backup(
         self: &Arc<Self>,
         site: &Site,
         file: &str,
+        users: &mut Vec<UserRecord>,
     ) -> Result<BTreeSet<Region>, BackupError> {
         let mut reader = self.open_file(site, file).await?;
         let mut theirs = None;
@@ -56,6 +58,7 @@ impl Backups {
                     regions.extend(restored.regions.keys().copied());
                     open = Some(restored);
                 }
+                Frame::Users(records) => users.extend(records),
                 // Reading has put them into their rows.
                 Frame::Part(_) => {}
                 Frame::Rows(rows) => {

@@ -9,6 +9,7 @@ use super::frame::Frame;
 use super::{BackupError, BackupInventory, BackupStage, Backups, Site, files_of};
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
+use crate::commands::acl::UserRecord;
 use crate::commands::dynamo::operate::{Restore, Return};
 use crate::config::BackupConfig;
 use crate::model::RowKey;
@@ -78,20 +79,34 @@ impl Backups {
             refusal.await?.map_or(Ok(()), Err)?;
         }
         self.check_complete(&found, &restore)?;
-        if !site.shared && restore.how == Return::Anew {
-            return self.write_keys_of(found, restore.partial).await;
+        if !site.shared && restore.how != Return::AsItWas {
+            return self.write_keys_of(found, &restore).await;
         }
         let files = self.intact_files(&site, &found, restore.partial).await?;
-        if restore.how == Return::Anew {
-            return self.write_keys_from(&site, &files).await;
+        if restore.how != Return::AsItWas {
+            return self.write_keys_from(&site, &files, &restore).await;
         }
-        let mut regions = BTreeSet::new();
+        let (mut regions, mut users) = (BTreeSet::new(), Vec::new());
         for file in files {
             self.wait_for_handoff().await;
-            regions.extend(self.read_backup(&site, &file).await?);
+            regions.extend(self.read_backup(&site, &file, &mut users).await?);
         }
         self.spread_restored(regions).await;
-        Ok(())
+        self.restore_users(&users, false).await
+    }
+
+    /// Restores the users of all files, stores them, and sends them to the other nodes.
+    pub(super) async fn restore_users(
+        &self,
+        records: &[UserRecord],
+        replace: bool,
+    ) -> Result<(), BackupError> {
+        let Some(access) = self.core.coordinator.access() else {
+            return Ok(());
+        };
+        let restored = access.all_users().restore(records, replace);
+        self.backup.lock().users = restored;
+        Ok(access.publish_users().await?)
     }
 
     /// Refuses a backup that may lack acknowledged writes, unless the restore is `partial`.
@@ -110,7 +125,7 @@ impl Backups {
             if coverage.complete.is_some() || !found.entry.manifests.is_empty() {
                 return Err(BackupError::Incomplete(coverage.clone()));
             }
-            if restore.how == Return::Anew
+            if restore.how != Return::AsItWas
                 && found.away.len() >= usize::from(self.core.options.write_quorum)
             {
                 let away = found.away.iter().map(|node| self.name_of(*node));

@@ -9,11 +9,12 @@ use futures_util::future::join;
 use super::frame::{Frame, frames_of};
 use super::{BackupError, Backups, Site};
 use crate::base::id::Db;
+use crate::cluster::BACKUP_FORMAT_2;
 use crate::config::BackupConfig;
 use crate::replica::Copied;
 use crate::replication::repair::throttle::Work;
 use crate::storage::backup::catalog::{self, DATA, Manifest};
-use crate::storage::backup::{BackupDirectory, BackupWriter, FileSummary};
+use crate::storage::backup::{BackupDirectory, BackupFormat, BackupWriter, FileSummary};
 
 impl Backups {
     /// An earlier file of this node under the same name stays until the new one is verified.
@@ -151,6 +152,18 @@ impl Backups {
         }
     }
 
+    /// The latest format that every member can restore.
+    fn format(&self) -> BackupFormat {
+        let view = self.core.coordinator.view.load();
+        if view.nodes.keys().all(|id| view.can(*id, BACKUP_FORMAT_2)) {
+            return BackupFormat::Compressed;
+        }
+        tracing::warn!(
+            "The backup is not compressed and holds no users, since a member runs 0.2.0"
+        );
+        BackupFormat::Plain
+    }
+
     /// Every step that can fail owns the writer, because dropping it blocks while the upload is discarded.
     async fn write_regions(&self, site: &Site, file: String) -> Result<BackupWriter, BackupError> {
         let replica = self.core.replica();
@@ -158,9 +171,19 @@ impl Backups {
             cluster: self.members.membership().cluster,
             partitions: replica.partitions(),
         };
+        let format = self.format();
+        let users = self
+            .core
+            .coordinator
+            .access()
+            .filter(|_| format != BackupFormat::Plain)
+            .map(|access| Frame::Users(access.all_users().records()));
         let begin = self.at(site, move |location, name| {
-            let mut writer = BackupWriter::new(location.create(name, &file)?)?;
-            writer.put(&origin.encoded()).map(|()| writer)
+            let mut writer = BackupWriter::new(location.create(name, &file)?, format)?;
+            for frame in [origin].into_iter().chain(users) {
+                writer.put(&frame.encoded())?;
+            }
+            Ok(writer)
         });
         let mut writer = begin.await?;
         // While owners change, a region stays here until it is written: its new owner may have begun its backup earlier.

@@ -8,76 +8,99 @@ use super::Gathered;
 use super::element_export::{self, internal};
 use crate::base::id::Db;
 use crate::causality::Cell;
+use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::Quorum;
 use crate::model::look::Look;
-use crate::model::{RowKey, summarize};
+use crate::model::{Fault, RowKey, summarize};
+use crate::replication::scripts::functions::LIBRARIES_KEY;
 use crate::replication::{Coordinator, Finished, Task, arguments};
 use crate::resp::Reply;
 
 impl Coordinator {
-    /// Writes a key as its rows say, unless it exists. Whether it was written; `None` if they say that it has ended.
+    /// Writes a key as its rows say, if it is missing or with `replace`. Whether it was written; `None` if they say that
+    /// it has ended.
     ///
     /// # Errors
     /// The write that failed. A part of a collection may be there then.
     pub async fn write_anew(
         self: &Arc<Self>,
         db: Db,
-        rows: Vec<(Bytes, Cell)>,
-    ) -> Result<Option<bool>, Finished> {
-        let (Some(spec), Some((row, _))) = (internal(b".PUT"), rows.first()) else {
-            return Ok(None);
-        };
-        let key = RowKey::decode(row.clone())
-            .map_err(|error| Reply::error(error.to_string()))?
-            .key;
-        let task = Task::new(spec, arguments([]), db, Quorum::default());
-        self.put_gathered(&task, &key, Gathered::of(rows)).await
-    }
-
-    async fn put_gathered(
-        self: &Arc<Self>,
-        task: &Task,
         key: &Bytes,
-        mut rows: Gathered,
+        rows: Vec<(Bytes, Cell)>,
+        replace: bool,
     ) -> Result<Option<bool>, Finished> {
-        let odd = |fault: crate::model::Fault| Finished::not_done(fault.to_string());
+        let (task, mut rows) = (&task_in(db)?, Gathered::of(rows));
         let read = self.over(&mut rows, task, |view| {
             Ok((view.holds(key)?, view.image(key)?))
         });
-        let (holds, image) = read.map_err(odd)?;
+        let (holds, image) = read.map_err(unreadable)?;
         if holds.kind().is_none() {
             return Ok(None);
         }
-        let put = self
-            .put_image(task, task.db, key, image.as_ref(), true)
-            .await?;
-        let mut from =
-            Some(Bytes::new()).filter(|_| put.reply == Reply::Int(1) && !holds.parts.is_empty());
+        // The first page of a collection replaces the key in one write, so that readers do not find it missing.
+        let mut overwrites = replace && image.is_none();
+        if !overwrites {
+            let put = self.put_image(task, db, key, image.as_ref(), !replace);
+            if put.await?.reply != Reply::Int(1) {
+                return Ok(Some(false));
+            }
+        }
+        let mut from = Some(Bytes::new()).filter(|_| !holds.parts.is_empty());
         let mut ends = element_export::text_of(holds.ends);
+        let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {
             let (page, next) = self
                 .over(&mut rows, task, |view| view.exported_elements(key, &first))
-                .map_err(odd)?;
-            let text = if image.is_some() { "1" } else { "0" };
+                .map_err(unreadable)?;
+            from = next;
+            if page.is_empty() {
+                continue;
+            }
             let head = [
                 key.clone(),
-                "0".into(),
+                flag(std::mem::take(&mut overwrites)),
                 std::mem::replace(&mut ends, "-".into()),
-                text.into(),
+                flag(image.is_some()),
             ];
-            self.run_internal(
-                task,
-                task.db,
-                ".FILL",
-                head.into_iter()
-                    .chain(page.iter().map(element_export::encode))
-                    .collect(),
-            )
-            .await?;
+            let args = head
+                .into_iter()
+                .chain(page.iter().map(element_export::encode))
+                .collect();
+            self.run_internal(task, db, ".FILL", args).await?;
+        }
+        // Otherwise all its elements have expired, and nothing was written.
+        Ok((!overwrites).then_some(true))
+    }
+
+    /// Loads the function libraries in the rows of [`LIBRARIES_KEY`].
+    pub async fn write_libraries_anew(
+        self: &Arc<Self>,
+        rows: Vec<(Bytes, Cell)>,
+        replace: bool,
+    ) -> Result<RestoredNames, Finished> {
+        let (task, mut rows) = (task_in(Db::OWN)?, Gathered::of(rows));
+        let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
+        while let Some(first) = from {
+            let (page, next) = self
+                .over(&mut rows, &task, |view| {
+                    view.exported_elements(LIBRARIES_KEY, &first)
+                })
+                .map_err(unreadable)?;
+            codes.extend(page.into_iter().map(|field| field.image.winner.0));
             from = next;
         }
-        Ok(Some(put.reply == Reply::Int(1)))
+        self.libraries.restore_backup(self, &codes, replace).await
     }
+}
+
+fn task_in(db: Db) -> Result<Task, Finished> {
+    let spec =
+        internal(b".PUT").ok_or_else(|| Finished::not_done("an internal command is missing"))?;
+    Ok(Task::new(spec, arguments([]), db, Quorum::default()))
+}
+
+fn unreadable(fault: Fault) -> Finished {
+    Finished::not_done(fault.to_string())
 }
 
 impl Gathered {

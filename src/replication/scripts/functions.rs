@@ -15,6 +15,7 @@ use crate::base::glob;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::Db;
 use crate::commands::CommandError;
+use crate::commands::core::operator::RestoredNames;
 use crate::commands::dump::BAD_FOOTER;
 use crate::commands::scripting::functions::{AboutFunctions, Policy};
 use crate::lua::functions::{Function, read_library};
@@ -25,7 +26,7 @@ use crate::replication::{Coordinator, Finished, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The key whose fields are the libraries. No script is called so: those are named by 40 digits.
-const KEY: &[u8] = b"functions";
+pub const LIBRARIES_KEY: &[u8] = b"functions";
 /// How old what is kept may be.
 const FRESH: Duration = Duration::from_secs(1);
 /// How long a library may take to register its functions.
@@ -161,19 +162,24 @@ fn fits(known: &Known, library: &Library) -> Result<(), Reply> {
     let others = known.values().filter(|other| other.name != library.name);
     let bytes: usize = others.clone().map(|other| other.bytes()).sum();
     HEADROOM.check_kept(bytes + library.bytes())?;
-    let taken = others.flat_map(|other| &other.functions).find(|other| {
-        library
-            .functions
-            .iter()
-            .any(|function| function.name.eq_ignore_ascii_case(&other.name))
-    });
-    match taken {
+    match name_taken(known, library) {
         Some(taken) => {
             let name = String::from_utf8_lossy(&taken.name);
             Err(Reply::error(format!("ERR Function {name} already exists")))
         }
         None => Ok(()),
     }
+}
+
+/// A function of another library that has the name of one in `library`.
+fn name_taken<'k>(known: &'k Known, library: &Library) -> Option<&'k Function> {
+    let others = known.values().filter(|other| other.name != library.name);
+    others.flat_map(|other| &other.functions).find(|other| {
+        library
+            .functions
+            .iter()
+            .any(|function| function.name.eq_ignore_ascii_case(&other.name))
+    })
 }
 
 fn exists(library: &Library) -> Reply {
@@ -218,7 +224,7 @@ impl Libraries {
 
     async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Finished> {
         let (before, changes) = self.known();
-        let read = coordinator.own(&[b"HGETALL", KEY]).await;
+        let read = coordinator.own(&[b"HGETALL", LIBRARIES_KEY]).await;
         let fields = match read.reply {
             Reply::Map(fields) => fields,
             Reply::Long(long) => match long.whole() {
@@ -271,11 +277,11 @@ impl Libraries {
                 Err(Reply::error("ERR Library not found").into())
             }
             AboutFunctions::Delete(name) => self
-                .change_libraries(coordinator, &[command(&[b"HDEL", KEY, &name])])
+                .change_libraries(coordinator, &[command(&[b"HDEL", LIBRARIES_KEY, &name])])
                 .await
                 .map(|()| Reply::ok()),
             AboutFunctions::Flush => self
-                .change_libraries(coordinator, &[command(&[b"DEL", KEY])])
+                .change_libraries(coordinator, &[command(&[b"DEL", LIBRARIES_KEY])])
                 .await
                 .map(|()| Reply::ok()),
             AboutFunctions::List { pattern, with_code } => {
@@ -291,6 +297,37 @@ impl Libraries {
         done.map_or_else(|failed| failed, Finished::reply)
     }
 
+    /// Loads the libraries of a backup. Without `replace` it skips those whose name, or that of a function, is taken.
+    pub(in crate::replication) async fn restore_backup(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        codes: &[Bytes],
+        replace: bool,
+    ) -> Result<RestoredNames, Finished> {
+        let _turn = self.adding.lock().await;
+        let known = self.read_libraries(coordinator).await?;
+        let (mut restored, mut wanted) = (RestoredNames::default(), Vec::new());
+        for code in codes {
+            let library = load(code)?;
+            let present = known.get(&library.name);
+            if present.is_some_and(|present| present.program.text == *code) {
+                continue;
+            }
+            if replace || present.is_none() && name_taken(&known, &library).is_none() {
+                restored.written += 1;
+                wanted.push(code.clone());
+            } else {
+                restored.skipped.push(library.name);
+            }
+        }
+        if !wanted.is_empty() {
+            let payload = functions_payload(wanted.iter());
+            self.restore(coordinator, Known::clone(&known), &payload, Policy::Replace)
+                .await?;
+        }
+        Ok(restored)
+    }
+
     async fn load_library(
         &self,
         coordinator: &Arc<Coordinator>,
@@ -304,8 +341,11 @@ impl Libraries {
         }
         let library = load(code)?;
         fits(known, &library)?;
-        self.change_libraries(coordinator, &[command(&[b"HSET", KEY, &name, code])])
-            .await?;
+        self.change_libraries(
+            coordinator,
+            &[command(&[b"HSET", LIBRARIES_KEY, &name, code])],
+        )
+        .await?;
         Ok(Reply::Bulk(name))
     }
 
@@ -373,7 +413,7 @@ impl Libraries {
         let mut changes = Vec::new();
         if policy == Policy::Flush {
             known.clear();
-            changes.push(command(&[b"DEL", KEY]));
+            changes.push(command(&[b"DEL", LIBRARIES_KEY]));
         }
         for library in &libraries {
             if policy == Policy::Append && known.contains_key(&library.name) {
@@ -386,7 +426,7 @@ impl Libraries {
             fits(&known, &library)?;
             changes.push(command(&[
                 b"HSET",
-                KEY,
+                LIBRARIES_KEY,
                 &library.name,
                 &library.program.text,
             ]));

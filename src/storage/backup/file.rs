@@ -4,17 +4,61 @@
 //! ```text
 //! magic · { length (4 bytes) · xxh3 of the bytes (8) · bytes }* · { 0 · number of frames }
 //! ```
+//!
+//! In format 2 the bytes of a frame are its original length and an LZ4 block. Each is compressed by itself, so that a peer
+//! can read on from any frame.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use bytes::Bytes;
+use lz4_flex::block as lz4;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::Upload;
 
-const MAGIC: &[u8] = b"redynamo backup 1\n";
+const MAGIC_BYTES: usize = 18;
+
+/// How the frames of a file are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupFormat {
+    /// Format 1, which all releases read.
+    Plain,
+    /// Format 2.
+    Compressed,
+}
+
+impl BackupFormat {
+    fn magic(self) -> &'static [u8; MAGIC_BYTES] {
+        match self {
+            BackupFormat::Plain => b"redynamo backup 1\n",
+            BackupFormat::Compressed => b"redynamo backup 2\n",
+        }
+    }
+
+    fn pack(self, frame: &[u8]) -> Cow<'_, [u8]> {
+        match self {
+            BackupFormat::Plain => frame.into(),
+            BackupFormat::Compressed => lz4::compress_prepend_size(frame).into(),
+        }
+    }
+
+    fn unpack(self, stored: Vec<u8>) -> Option<Vec<u8>> {
+        if self == BackupFormat::Plain {
+            return Some(stored);
+        }
+        let (len, block) = lz4::uncompressed_size(&stored).ok()?;
+        // A byte of LZ4 stands for 255 at most, so a wrong length cannot take much memory.
+        if len > MAX_FRAME_BYTES.min(block.len().saturating_mul(255)) {
+            return None;
+        }
+        lz4::decompress(block, len)
+            .ok()
+            .filter(|frame| frame.len() == len)
+    }
+}
 
 /// Longest frame: what is longer was never written by [`BackupWriter`], and no memory is taken for it.
 const MAX_FRAME_BYTES: usize = 1 << 30;
@@ -34,7 +78,7 @@ pub struct FileSummary {
 impl Default for FileSummary {
     fn default() -> FileSummary {
         FileSummary {
-            bytes: MAGIC.len() as u64 + HEADER_BYTES,
+            bytes: MAGIC_BYTES as u64 + HEADER_BYTES,
             checksum: 0,
         }
     }
@@ -50,16 +94,18 @@ impl FileSummary {
 /// A backup that is being written.
 pub struct BackupWriter {
     file: Box<dyn Upload>,
+    format: BackupFormat,
     frames: u64,
     summary: FileSummary,
 }
 
 impl BackupWriter {
     /// Begins a backup in an empty file.
-    pub fn new(mut file: Box<dyn Upload>) -> io::Result<BackupWriter> {
-        file.write_all(MAGIC)?;
+    pub fn new(mut file: Box<dyn Upload>, format: BackupFormat) -> io::Result<BackupWriter> {
+        file.write_all(format.magic())?;
         Ok(BackupWriter {
             file,
+            format,
             frames: 0,
             summary: FileSummary::default(),
         })
@@ -76,15 +122,16 @@ impl BackupWriter {
                 "a frame is too long for a backup",
             )
         };
-        let len = u32::try_from(frame.len())
+        let stored = self.format.pack(frame);
+        let len = u32::try_from(stored.len())
             .ok()
-            .filter(|len| *len as usize <= MAX_FRAME_BYTES)
+            .filter(|len| frame.len().max(*len as usize) <= MAX_FRAME_BYTES)
             .ok_or_else(too_long)?;
-        let checksum = xxh3_64(frame);
+        let checksum = xxh3_64(&stored);
         self.header(len, checksum)?;
-        self.file.write_all(frame)?;
+        self.file.write_all(&stored)?;
         self.frames += 1;
-        self.summary.add(frame.len(), checksum);
+        self.summary.add(stored.len(), checksum);
         Ok(())
     }
 
@@ -113,6 +160,7 @@ pub struct FramePosition {
 /// A backup that is being read.
 pub struct BackupReader {
     file: Box<dyn Read + Send>,
+    format: BackupFormat,
     place: FramePosition,
     summary: FileSummary,
 }
@@ -120,9 +168,10 @@ pub struct BackupReader {
 impl BackupReader {
     /// Reads a backup from its beginning.
     pub fn new(mut file: Box<dyn Read + Send>) -> io::Result<BackupReader> {
-        let place = read_magic(&mut file)?;
+        let (format, place) = read_magic(&mut file)?;
         Ok(BackupReader {
             file,
+            format,
             place,
             summary: FileSummary::default(),
         })
@@ -136,11 +185,12 @@ impl BackupReader {
     /// Opens a backup on the disk to read on from a place.
     pub fn resume(path: &Path, place: FramePosition) -> io::Result<BackupReader> {
         let mut file = File::open(path)?;
-        let first = read_magic(&mut file)?;
+        let (format, first) = read_magic(&mut file)?;
         let place = if place.at > 0 { place } else { first };
         file.seek(SeekFrom::Start(place.at))?;
         Ok(BackupReader {
             file: Box::new(BufReader::new(file)),
+            format,
             place,
             summary: FileSummary::default(),
         })
@@ -149,7 +199,7 @@ impl BackupReader {
     /// The last frame of a backup on the disk. It skips the contents of the others.
     pub fn last_frame(path: &Path) -> io::Result<Option<Bytes>> {
         let mut file = File::open(path)?;
-        let mut next = read_magic(&mut file)?;
+        let (_, mut next) = read_magic(&mut file)?;
         let mut last = next;
         while let len @ 1.. = u32::from_be_bytes(read_array(&mut file)?) {
             last = next;
@@ -198,6 +248,10 @@ impl BackupReader {
         if xxh3_64(&frame) != sum {
             return Err(damage("a frame does not fit its checksum"));
         }
+        let frame = self
+            .format
+            .unpack(frame)
+            .ok_or_else(|| damage("a frame cannot be decompressed"))?;
         self.summary.add(len, sum);
         self.place = FramePosition {
             at: self.place.at + HEADER_BYTES + len as u64,
@@ -207,14 +261,18 @@ impl BackupReader {
     }
 }
 
-fn read_magic(file: &mut impl Read) -> io::Result<FramePosition> {
-    if read_array::<{ MAGIC.len() }>(file)? != MAGIC {
-        return Err(damage("it is no backup, or one of a later program"));
-    }
-    Ok(FramePosition {
-        at: MAGIC.len() as u64,
+/// The file's format, and where its first frame begins.
+fn read_magic(file: &mut impl Read) -> io::Result<(BackupFormat, FramePosition)> {
+    let magic = read_array::<MAGIC_BYTES>(file)?;
+    let format = [BackupFormat::Plain, BackupFormat::Compressed]
+        .into_iter()
+        .find(|format| *format.magic() == magic)
+        .ok_or_else(|| damage("it is no backup, or one of a later program"))?;
+    let first = FramePosition {
+        at: MAGIC_BYTES as u64,
         frames: 0,
-    })
+    };
+    Ok((format, first))
 }
 
 fn read_array<const LEN: usize>(file: &mut impl Read) -> io::Result<[u8; LEN]> {
@@ -244,6 +302,7 @@ mod tests {
             BackupDirectory::new(root.to_owned())
                 .create("nightly", "a.backup")
                 .unwrap(),
+            BackupFormat::Compressed,
         )
         .unwrap()
     }
