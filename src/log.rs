@@ -55,7 +55,10 @@ pub fn start(config: &Config) -> io::Result<LogHandle> {
         append(path).map_err(|error| {
             io::Error::new(
                 error.kind(),
-                format!("Can't open the log file: {}: {error}", path.display()),
+                format!(
+                    "Can't open the log file: {}: {error}; set 'logfile' to a writable file",
+                    path.display()
+                ),
             )
         })?;
     }

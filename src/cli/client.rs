@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rustls::{ClientConnection, StreamOwned};
 
 use super::error_code::ErrorCode;
-use super::survey::Entrance;
+use super::survey::{Entrance, Own};
 use crate::base::num::parse_i64;
 use crate::commands::core::session::DEFAULT_USER;
 use crate::resp::Reply;
@@ -19,6 +19,9 @@ pub use crate::resp::parts::{field, int, items, text};
 const MAX_BYTES: usize = 64 << 20;
 const MAX_DEPTH: usize = 16;
 
+/// The kind of error by which a node says that it is starting.
+pub const STARTING: ErrorKind = ErrorKind::ResourceBusy;
+
 /// A socket, with TLS or without.
 pub trait Duplex: Read + Write + Send {}
 
@@ -27,7 +30,8 @@ impl<T: Read + Write + Send> Duplex for T {}
 /// A socket on which nothing may take longer than `timeout`.
 pub fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let mut connected = Err(Error::new(ErrorKind::NotFound, "no such address"));
-    for candidate in address.to_socket_addrs()? {
+    let unresolved = |error| Error::new(ErrorKind::NotFound, error);
+    for candidate in address.to_socket_addrs().map_err(unresolved)? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, timeout));
     }
     let socket = connected?;
@@ -67,6 +71,18 @@ pub fn hung_up(entrance: &Entrance, error: Error) -> Error {
     }
 }
 
+/// Words the error of a read that has timed out.
+pub fn silent_for(timeout: Duration, error: Error) -> Error {
+    if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) {
+        return error;
+    }
+    let why = format!(
+        "it takes connections, and is silent for {} s",
+        timeout.as_secs()
+    );
+    Error::new(ErrorKind::TimedOut, why)
+}
+
 /// A connection to a node.
 pub struct NodeClient {
     stream: BufReader<Box<dyn Duplex>>,
@@ -97,24 +113,35 @@ impl NodeClient {
 
     /// Sends a command and returns its reply. An error reply becomes an `Err`.
     pub fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
+        let said = match self.exchange(words)? {
+            Reply::Error(said) => String::from_utf8_lossy(&said).into_owned(),
+            reply => return Ok(reply),
+        };
+        Err(match ErrorCode::of_text(&said) {
+            ErrorCode::Loading => {
+                let info = self.exchange(&["INFO", "redynamo"])?;
+                match Own::of(&info, &Reply::Nil, &Reply::Nil).text("not_serving") {
+                    "" => Error::new(STARTING, said),
+                    why => Error::new(STARTING, why),
+                }
+            }
+            ErrorCode::NoPermission => Error::new(
+                ErrorKind::PermissionDenied,
+                format!("{said}; grant that with ACL SETUSER, or name another --user"),
+            ),
+            _ => Error::other(said),
+        })
+    }
+
+    fn exchange(&mut self, words: &[&str]) -> io::Result<Reply> {
         let mut request = format!("*{}\r\n", words.len());
         words
             .iter()
             .for_each(|word| request.push_str(&format!("${}\r\n{word}\r\n", word.len())));
         let written = self.stream.get_mut().write_all(request.as_bytes());
-        match written.and_then(|()| read(&mut self.stream, MAX_DEPTH)) {
-            Ok(Reply::Error(text)) => {
-                Err(Error::other(String::from_utf8_lossy(&text).into_owned()))
-            }
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                let why = format!(
-                    "it takes connections, and is silent for {} s",
-                    self.timeout.as_secs()
-                );
-                Err(Error::new(ErrorKind::TimedOut, why))
-            }
-            answer => answer,
-        }
+        written
+            .and_then(|()| read(&mut self.stream, MAX_DEPTH))
+            .map_err(|error| silent_for(self.timeout, error))
     }
 
     /// Sends `SYNC`. Returns the reply, and the connection, on which the snapshot follows.
@@ -138,7 +165,7 @@ fn admitted(error: Error) -> Error {
             "it wants a password: say --requirepass PASSWORD, or set REDISCLI_AUTH"
         }
         ErrorCode::WrongPassword => {
-            "it has another password than that of --requirepass, or of REDISCLI_AUTH"
+            "it has another password than that of --requirepass, or of REDISCLI_AUTH, or no such --user"
         }
         _ => return error,
     };
@@ -211,7 +238,8 @@ fn many(
         .collect()
 }
 
-fn odd() -> Error {
+/// The error for bytes that are no reply.
+pub fn odd() -> Error {
     Error::new(ErrorKind::InvalidData, "this is no answer of a node")
 }
 

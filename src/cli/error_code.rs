@@ -14,6 +14,7 @@ pub(super) enum ErrorCode {
     OutOfMemory,
     NoPermission,
     NoAuth,
+    Loading,
     WrongPassword,
     Other,
 }
@@ -32,6 +33,7 @@ impl ErrorCode {
             b"MISCONF" => ErrorCode::Misconfigured,
             b"OOM" => ErrorCode::OutOfMemory,
             b"NOPERM" => ErrorCode::NoPermission,
+            b"LOADING" => ErrorCode::Loading,
             b"NOAUTH" => ErrorCode::NoAuth,
             b"WRONGPASS" => ErrorCode::WrongPassword,
             _ => ErrorCode::Other,

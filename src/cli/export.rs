@@ -102,7 +102,8 @@ impl ExportOptions {
     }
 
     fn ask(&self, entrance: &Entrance) -> io::Result<(ExportSummary, impl BufRead)> {
-        let mut client = NodeClient::connect(entrance, TIMEOUT)?;
+        let mut client = NodeClient::connect(entrance, TIMEOUT)
+            .map_err(|error| super::mistakes::with_cure(entrance, error))?;
         let version = self
             .version
             .map_or(ANY_VERSION.to_owned(), RdbVersion::name);

@@ -7,12 +7,14 @@
 pub mod background;
 mod backup;
 mod client;
+mod completion;
 mod departure;
 mod error_code;
 pub mod export;
 mod help;
 pub mod import;
 pub mod local;
+mod mistakes;
 pub mod orders;
 pub mod output;
 pub mod ping;
@@ -127,7 +129,7 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::Config(error) => error.fmt(f),
+            Refusal::Config(error) => f.write_str(&mistakes::wrong_setting(error, "settings")),
             Refusal::Usage(error) => error.fmt(f),
             Refusal::Other(why) => f.write_str(why),
         }
@@ -247,12 +249,15 @@ pub fn read(
                 "top" => SurveyView::Top,
                 _ => SurveyView::Doctor,
             };
+            mistakes::check_no_stray_word(name, &flags)?;
             let settings = Sources {
                 environment: around.environment,
                 flags,
                 ..Sources::default()
             }
-            .load()?;
+            .load()
+            .map_err(|error| Refusal::Other(mistakes::wrong_setting(&error, name)))?;
+            mistakes::check_hosts(&settings.config())?;
             let entrance = survey::Entrance::of(&settings.config(), tls)?;
             let mut entrance = survey::Entrance {
                 user,
@@ -367,6 +372,7 @@ fn serve(matches: &ArgMatches, around: Surroundings<'_>) -> Result<Invocation, R
         flags,
     }
     .load()?;
+    mistakes::check_hosts(&settings.config())?;
     Ok(if check {
         Invocation::Check(settings)
     } else {
@@ -435,7 +441,7 @@ async fn look(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<
     let survey = survey::Survey::make(entrance).await?;
     let findings = doctor::findings(&survey);
     let text = match view {
-        SurveyView::Doctor => doctor::text(&findings),
+        SurveyView::Doctor => format!("{}\n\n{}", survey.verdict(), doctor::text(&findings)),
         SurveyView::Json => format!("{:#}\n", status::to_json(&survey)),
         _ => status::text(&survey),
     };
@@ -491,7 +497,7 @@ fn command() -> Command {
         )
         .subcommand(
             Command::new("wait")
-                .about("Wait until a node is ready: it serves, and holds what it should; exit code 0 if so")
+                .about("Wait until a node serves and has caught up, so that the next may be stopped; exit code 0 if so")
                 .override_usage("redynamo wait [SECONDS] [--port 6379] [--bind ADDRESS] [--requirepass PASSWORD]")
                 .after_help("Without SECONDS it waits a minute. With 0 it asks once.")
                 .arg(raw_words()),

@@ -11,11 +11,12 @@ use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
 use super::backup;
-use super::client::{NodeClient, field, int, items, text};
+use super::client::{NodeClient, STARTING, field, int, items, text};
+use super::completion::{until_compared, until_known_to_all};
 use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
 use super::raw_words;
-use super::survey::{Entrance, connect};
+use super::survey::{Entrance, connect, named};
 use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
 use crate::server::observe::survey::status::{bytes, duration, table};
@@ -169,7 +170,11 @@ impl Order {
             .build();
         let given = runtime.and_then(|runtime| {
             let mut client = connect(entrance)?;
-            runtime.block_on(self.give(&mut client, entrance))
+            let given = runtime.block_on(self.give(&mut client, entrance));
+            given.map_err(|error| match error.kind() {
+                STARTING => named(entrance, error),
+                _ => error,
+            })
         });
         match given {
             Ok(true) => ExitCode::SUCCESS,
@@ -195,7 +200,7 @@ impl Order {
             .find(|(name, ..)| self.words.first().is_some_and(|word| word == name));
         match own {
             Some((name, words, _)) if is_misspelled => {
-                format!("{error}\nUsage: redynamo {name} {words}")
+                format!("{error}. Usage: redynamo {name} {words}")
             }
             _ => error.to_owned(),
         }
@@ -210,6 +215,7 @@ impl Order {
                     self.follow(client, false).await?;
                     let layout = client.ask(&["DYNAMO.LAYOUT"])?;
                     if without_part(&layout).is_empty() || Instant::now() > until {
+                        until_known_to_all(client, entrance).await?;
                         self.tell_in_force(&layout);
                         return Ok(true);
                     }
@@ -252,7 +258,20 @@ impl Order {
                 // Only the new layout is staged: the member is removed at once.
                 warn_of_losses(&client.ask(&[&["DYNAMO.LAYOUT", "PLAN"], &words[2..]].concat())?);
                 self.show(&ask(client, &words)?);
-                Ok(true)
+                until_known_to_all(client, entrance).await.map(|()| true)
+            }
+            ["layout", verb, ..]
+                if ["stage", "revert", "commit"].contains(&verb.to_lowercase().as_str()) =>
+            {
+                self.show(&ask(client, &words)?);
+                if verb.eq_ignore_ascii_case("commit") {
+                    self.follow(client, false).await?;
+                }
+                until_known_to_all(client, entrance).await.map(|()| true)
+            }
+            ["sync", now, ..] if now.eq_ignore_ascii_case("now") => {
+                self.show(&ask(client, &words)?);
+                until_compared(client).await.map(|()| true)
             }
             ["layout" | "transfers" | "where" | "sync" | "backup", ..] => {
                 let reply = ask(client, &words)?;
@@ -321,7 +340,9 @@ impl Order {
                  commit' has it happen"
             )));
         }
-        self.tell_in_force(&departure::wait_until_gone(client, &leaving, layout).await?);
+        let layout = departure::wait_until_gone(client, &leaving, layout).await?;
+        until_known_to_all(client, entrance).await?;
+        self.tell_in_force(&layout);
         Ok(true)
     }
 

@@ -4,8 +4,10 @@ use std::io::{self, BufRead, BufReader, Read, Write};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::client::{hung_up, open};
+use super::client::{hung_up, odd, open, silent_for};
 use super::error_code::ErrorCode;
+use super::mistakes::with_cure;
+use super::output::eprint_line;
 use super::survey::{Entrance, Own, connect};
 use crate::resp::Reply;
 
@@ -14,27 +16,36 @@ const MAX_ANSWER_BYTES: u64 = 1024;
 
 /// What a node answers to PING: a line of RESP without its end, as `+PONG`.
 pub fn ping(entrance: &Entrance, timeout: Duration) -> io::Result<String> {
-    ask(open(entrance, timeout)?).map_err(|error| hung_up(entrance, error))
+    open(entrance, timeout)
+        .and_then(|stream| ask(stream).map_err(|error| silent_for(timeout, error)))
+        .map_err(|error| with_cure(entrance, hung_up(entrance, error)))
 }
 
 /// How often to ask a node that is awaited.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Waits until a node serves, holds what it should and takes writes: then the next one may be restarted. Asks at least
+/// Waits until a node serves and has caught up, and the cluster has nothing more to wait for. Asks at least
 /// once; the error is what it lacked in the end.
 pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
-    let until = Instant::now() + timeout;
+    let began = Instant::now();
     loop {
         let lacks = match connect(entrance).and_then(|mut client| client.ask(&["INFO", "redynamo"]))
         {
             Ok(info) => match Own::of(&info, &Reply::Nil, &Reply::Nil) {
+                own if !own.text("restart_pending").is_empty() => {
+                    own.text("restart_pending").to_owned()
+                }
+                // A node of 0.2.0 says no more than the next two.
                 own if !own.text("writes_refused").is_empty() => {
                     format!("it takes no writes: {}", own.text("writes_refused"))
                 }
-                own if !own.is("ready") => {
+                own if !own.has_caught_up() => {
                     "it has not yet taken over what other nodes have".to_owned()
                 }
-                _ => return Ok(()),
+                own => {
+                    warn_of_missing_nodes(&own);
+                    return Ok(());
+                }
             },
             // Time does not mend that.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -42,13 +53,23 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
             }
             Err(error) => error.to_string(),
         };
-        if Instant::now() >= until {
+        if began.elapsed() >= timeout {
             return Err(format!(
                 "The node at {} is not ready: {lacks}",
                 entrance.address
             ));
         }
         sleep(LOOK);
+    }
+}
+
+/// A member that is down may never return, so it is not waited for.
+fn warn_of_missing_nodes(own: &Own) {
+    let (live, all) = (own.number("nodes_live"), own.number("nodes"));
+    if live < all && own.number("failures_tolerated") < 1.0 {
+        eprint_line(format_args!(
+            "Warning: only {live} of {all} nodes are up, and keys lose their quorum if another stops: see 'redynamo status'"
+        ));
     }
 }
 
@@ -64,6 +85,9 @@ fn ask(mut stream: impl Read + Write) -> io::Result<String> {
     BufReader::new(stream.take(MAX_ANSWER_BYTES)).read_line(&mut answer)?;
     if answer.is_empty() {
         return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    if !answer.starts_with(['+', '-']) {
+        return Err(odd());
     }
     Ok(answer.trim_end().to_owned())
 }

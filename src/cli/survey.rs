@@ -9,10 +9,12 @@ use futures_util::future::join_all;
 use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
 
-use super::client::{NodeClient, field, items, text};
+use super::client::{NodeClient, STARTING, field, items, text};
+use super::mistakes::with_cure;
 use crate::config::Config;
 use crate::peer::Objection;
 use crate::resp::Reply;
+use crate::server::observe::survey::NoReport;
 pub use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
 
@@ -90,19 +92,27 @@ impl Survey {
     pub async fn make(entrance: &Entrance) -> io::Result<Survey> {
         let at = Instant::now();
         let first = entrance.clone();
-        let members = spawn_blocking(move || connect(&first)?.ask(&["DYNAMO.NODES"])).await??;
-        let asked = items(&members).iter().map(SurveyedNode::of).map(|node| {
-            let (entrance, member) = (entrance.at(&node), node.clone());
-            async move {
-                let own = spawn_blocking(move || ask(&entrance, &member))
-                    .await
-                    .map_err(io::Error::other)
-                    .flatten();
-                SurveyedNode {
-                    own: own.map_err(|error| error.to_string()),
-                    ..node
-                }
-            }
+        let (members, own) = spawn_blocking(move || {
+            report(&mut connect(&first)?).map_err(|error| named(&first, error))
+        })
+        .await??;
+        let own = &own;
+        let asked = items(&members).iter().map(|member| async move {
+            let node = SurveyedNode::of(member);
+            // The first node may be in reach only at the address that the user gave, as through a tunnel.
+            let own = if *field(member, "myself") == Reply::Bool(true) {
+                Ok(own.clone())
+            } else {
+                let (entrance, member) = (entrance.at(&node), node.clone());
+                let asked = spawn_blocking(move || ask(&entrance, &member)).await;
+                asked.map_err(io::Error::other).flatten()
+            };
+            let own = own.map_err(|error| match error.kind() {
+                STARTING => NoReport::Starting(error.to_string()),
+                io::ErrorKind::PermissionDenied => NoReport::Denied(error.to_string()),
+                _ => NoReport::Silent(error.to_string()),
+            });
+            SurveyedNode { own, ..node }
         });
         let mut nodes = join_all(asked).await;
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
@@ -110,24 +120,30 @@ impl Survey {
     }
 }
 
+/// Connects to the node that the user has named.
 pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
-    let client = NodeClient::connect(entrance, TIMEOUT);
-    client.map_err(|error| {
-        let refuses = if error.kind() == io::ErrorKind::PermissionDenied {
-            "refuses"
-        } else {
-            "does not answer"
-        };
-        io::Error::new(
-            error.kind(),
-            format!("{} {refuses}: {error}", entrance.address),
-        )
-    })
+    NodeClient::connect(entrance, TIMEOUT)
+        .map_err(|error| named(entrance, with_cure(entrance, error)))
+}
+
+/// Adds the node's address to an error.
+pub(super) fn named(entrance: &Entrance, error: io::Error) -> io::Error {
+    let does = match error.kind() {
+        STARTING => "is starting",
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Other => "refuses",
+        _ => "does not answer",
+    };
+    io::Error::new(
+        error.kind(),
+        format!("{} {does}: {error}", entrance.address),
+    )
 }
 
 /// Connects to a member. Fails if another node has taken its address: see rule 15 (identity).
 pub(super) fn connect_to(entrance: &Entrance, member: &SurveyedNode) -> io::Result<NodeClient> {
-    let mut client = connect(&entrance.at(member))?;
+    let entrance = entrance.at(member);
+    let mut client =
+        NodeClient::connect(&entrance, TIMEOUT).map_err(|error| named(&entrance, error))?;
     check_identity(&client.ask(&["DYNAMO.NODES"])?, member)?;
     Ok(client)
 }
@@ -143,18 +159,30 @@ fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
 }
 
 fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
-    let mut client = NodeClient::connect(entrance, TIMEOUT)?;
-    let info = client.ask(&["INFO", "everything"])?;
-    let settings = client.ask(&["CONFIG", "GET", SETTINGS])?;
+    let (members, own) = report(&mut NodeClient::connect(entrance, TIMEOUT)?)?;
+    check_identity(&members, member).map(|()| own)
+}
+
+/// The members that a node knows, and what it says of itself.
+fn report(client: &mut NodeClient) -> io::Result<(Reply, Own)> {
     let members = client.ask(&["DYNAMO.NODES"])?;
-    check_identity(&members, member)?;
-    let hot = client.ask(&["DYNAMO.HOT"])?;
+    let info = client.ask(&["INFO", "everything"])?;
+    // A user who only watches may lack these rights, and CONFIG may be renamed.
+    let mut optional = |words: &[&str]| {
+        client.ask(words).or_else(|error| match error.kind() {
+            io::ErrorKind::PermissionDenied | io::ErrorKind::Other => Ok(Reply::Nil),
+            _ => Err(error),
+        })
+    };
+    let settings = optional(&["CONFIG", "GET", SETTINGS])?;
+    let hot = optional(&["DYNAMO.HOT"])?;
     let hot_keys = items(&hot).iter().map(|pair| match items(pair) {
         [key, Reply::Double(rate)] => (text(key), *rate),
         _ => (String::new(), 0.0),
     });
-    Ok(Own {
+    let own = Own {
         hot_keys: hot_keys.collect(),
         ..Own::of(&info, &settings, &members)
-    })
+    };
+    Ok((members, own))
 }

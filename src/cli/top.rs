@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::survey::{Entrance, Own, Survey};
 use crate::server::observe::survey::doctor::{Grade, findings};
-use crate::server::observe::survey::status::{bytes, duration, line, summary};
+use crate::server::observe::survey::status::{bytes, contents, duration, line};
 
 /// Between two looks at the cluster, and between two looks at the keyboard.
 const EVERY: Duration = Duration::from_secs(1);
@@ -143,7 +143,8 @@ fn draw(frame: &mut Frame, screen: &Screen) {
         Constraint::Min(0),
     ];
     let [head, nodes, middle, trouble] = Layout::vertical(heights).areas(frame.area());
-    frame.render_widget(Paragraph::new(summary(survey)), head);
+    let summary = format!("{}; {}", survey.verdict(), contents(survey));
+    frame.render_widget(Paragraph::new(summary), head);
     frame.render_widget(nodes_table(survey, nodes.width), nodes);
     let [rates, work, keys] = Layout::horizontal([Constraint::Fill(1); 3]).areas(middle);
     frame.render_widget(
@@ -266,6 +267,7 @@ fn wrong(screen: &Screen, survey: &Survey) -> Vec<Line<'static>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::observe::survey::NoReport;
     use crate::server::observe::survey::doctor::tests::cluster;
     use ratatui::backend::TestBackend;
 
@@ -306,7 +308,7 @@ mod tests {
         }
         screen.take(Ok(first));
         assert!(drawn(&screen).contains("Nothing. q ends this."));
-        second.nodes[2].own = Err("it refuses".into());
+        second.nodes[2].own = Err(NoReport::Silent("it refuses".into()));
         second.nodes[2].opinion = "dead".into();
         screen.take(Ok(second));
         assert!((screen.rate("forwards") - 10.0).abs() < 1e-9);

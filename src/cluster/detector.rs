@@ -37,6 +37,20 @@ pub struct Health {
     /// It counts in quorums: it has lost nothing that it acknowledged, and its store has not failed (see
     /// rule 6 (amnesia)).
     pub votes: bool,
+    /// What its store takes. Only probes and `status` go by this; a node of 0.2.0 neither sends nor reads it.
+    pub room: DiskRoom,
+}
+
+/// Which writes a node's store takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum DiskRoom {
+    /// All.
+    #[default]
+    Enough,
+    /// Deletions, and the writes that other nodes coordinate.
+    Short,
+    /// None: its disk is full, or has failed.
+    Full,
 }
 
 impl Health {
@@ -44,11 +58,12 @@ impl Health {
     pub const WELL: Health = Health {
         ready: true,
         votes: true,
+        room: DiskRoom::Enough,
     };
 
     /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
-        out.put_u8(u8::from(self.ready) | u8::from(self.votes) << 1);
+        out.put_u8(u8::from(self.ready) | u8::from(self.votes) << 1 | (self.room as u8) << 2);
     }
 
     /// Reads what [`Health::put`] wrote.
@@ -57,6 +72,11 @@ impl Health {
         Ok(Health {
             ready: bits & 1 != 0,
             votes: bits & 2 != 0,
+            room: match (bits >> 2) & 3 {
+                0 => DiskRoom::Enough,
+                1 => DiskRoom::Short,
+                _ => DiskRoom::Full,
+            },
         })
     }
 }

@@ -14,7 +14,7 @@ pub mod slots;
 pub mod view;
 
 pub use change::{LayoutChange, LayoutStep};
-pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
+pub use detector::{Detector, DiskRoom, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub use member::{
     BACKUP_CATALOG, CLEAR_DOTS, Digest, FEATURES, IDENTITY, Member, MemberState, Membership,

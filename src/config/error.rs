@@ -94,10 +94,18 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
 /// The one of `known` that is fewest edits away from `name`, if that is near enough to be a slip of the hand.
 pub fn nearest_of<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = (name.chars().count() / 3).clamp(1, 4);
+    let letters = |word: &str| {
+        let mut letters = word.as_bytes().to_vec();
+        letters.sort_unstable();
+        letters
+    };
     known
         .into_iter()
         .map(|known| (edits(name, known), known))
-        .filter(|(distance, _)| *distance <= allowed)
+        // Two swapped letters are two edits, and one slip.
+        .filter(|(distance, known)| {
+            *distance <= allowed || *distance == 2 && letters(known) == letters(name)
+        })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, known)| known)
 }

@@ -479,6 +479,17 @@ impl CatchUp {
             .any(|partition| view.coordinator(partition) == Some(self.core.me))
     }
 
+    /// Whether this node has all that it can get. Beside a member that is down it may never become ready: its actor stays
+    /// unproven until it has to coordinate and takes a new one. It counts in quorums all the same.
+    pub fn is_done(&self) -> bool {
+        let view = self.core.coordinator.view.load();
+        self.core.is_ready()
+            || view.nodes.values().any(|standing| !standing.live)
+                && self.core.health().votes
+                && !self.core.replica().damage().concerns_store()
+                && self.partitions_to_catch_up().0.is_empty()
+    }
+
     fn become_ready(self: &Arc<Self>) {
         let is_whole = self.trusts_itself()
             && self.partitions_to_catch_up().0.is_empty()

@@ -158,6 +158,7 @@ impl Node {
         let own = Health {
             ready: alone,
             votes: !replica.identity().is_amnesiac(),
+            ..Health::WELL
         };
         let view = ClusterView::new(
             me,

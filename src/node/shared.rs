@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use super::NodeOptions;
 use super::resign::Resignation;
 use crate::base::id::NodeId;
-use crate::cluster::Health;
+use crate::cluster::{DiskRoom, Health};
 use crate::env::Env;
 use crate::replica::{Intake, Replica};
 use crate::replication::Coordinator;
@@ -95,10 +95,24 @@ impl NodeCore {
         // it can.
         let votes = self.replica().intake().check_sound().is_ok()
             && !self.replica().identity().is_amnesiac();
+        let intake = self.replica().intake();
+        let room = if intake.takes(Intake::Leaving) {
+            DiskRoom::Enough
+        } else if intake.takes(Intake::Removals) {
+            DiskRoom::Short
+        } else {
+            DiskRoom::Full
+        };
         Health {
             ready: self.is_ready(),
             votes,
+            room,
         }
+    }
+
+    /// Whether it has handed over to other nodes, in order to stop.
+    pub fn has_resigned(&self) -> bool {
+        self.resignation.is_given()
     }
 
     pub(super) fn holds_data(&self) -> bool {

@@ -216,7 +216,11 @@ impl SyncSchedule {
             oldest: oldest(&mut pairs.iter()),
             oldest_live: oldest(&mut pairs.iter().filter(|pair| view.is_live(pair.peer))),
             running: state.running,
-            wanted: state.wanted.len(),
+            // A pair may have ended with a change of layout.
+            wanted: pairs
+                .iter()
+                .filter(|pair| state.wanted.contains(&(pair.partition, pair.peer)))
+                .count(),
         }
     }
 

@@ -13,6 +13,7 @@
 //! own, and failure detection (a [`ClusterView`] says so).
 
 pub mod access;
+pub mod availability;
 pub mod blocking;
 mod change_stream;
 mod clears;

@@ -34,11 +34,13 @@ pub async fn join(
 ) -> Option<Welcome> {
     // The answers end with the search, so this node never denies a cluster that it has.
     let answers = answer_without_cluster(listeners.peers(), me.id, introduction);
-    tokio::select! {
+    let welcome = tokio::select! {
         biased;
         welcome = ask_seeds(config, seeds, introduction, me) => welcome,
         never = answers, if config.found_by_majority => match never {},
-    }
+    };
+    introduction.failures.set_joining(None);
+    welcome
 }
 
 async fn ask_seeds(
@@ -54,7 +56,12 @@ async fn ask_seeds(
         1
     };
     let mut logged = BTreeMap::new();
-    let mut logged_count = 0;
+    let mut not_founding = None;
+    let publish = |logged: &BTreeMap<&String, String>, not_founding: &Option<String>| {
+        let seeds = logged.iter().map(|(seed, why)| format!("{seed}: {why}"));
+        let all: Vec<String> = seeds.chain(not_founding.clone()).collect();
+        introduction.failures.set_joining(Some(&all.join("; ")));
+    };
     loop {
         let (mut is_first, mut is_refused) = (seeds.is_first, false);
         // By id, since two addresses may lead to one node. By round, since a node may have joined a cluster meanwhile.
@@ -76,15 +83,18 @@ async fn ask_seeds(
                         without_cluster.insert(id);
                         error.to_string()
                     }
-                    None => what_is_at(seed).await.unwrap_or_else(|| error.to_string()),
+                    None => what_is_at(seed)
+                        .await
+                        .unwrap_or_else(|| format!("{error}; start that node, or correct 'join'")),
                 },
                 Err(_) => what_is_at(seed)
                     .await
                     .unwrap_or_else(|| "it does not answer; it may be joining itself".to_owned()),
             };
             if logged.get(seed) != Some(&why) {
+                logged.insert(seed, why.clone());
+                publish(&logged, &not_founding);
                 tracing::info!("Not joined yet, trying again: {seed}: {why}");
-                logged.insert(seed, why);
             }
         }
         if is_first && !is_refused {
@@ -92,12 +102,15 @@ async fn ask_seeds(
             if count >= needed {
                 return None;
             }
-            if std::mem::replace(&mut logged_count, count) != count {
-                tracing::info!(
-                    "Not founding a cluster yet: {count} of the {} nodes in 'join' said that they have none, and \
+            let why = format!(
+                "Not founding a cluster yet: {count} of the {} nodes in 'join' said that they have none, and \
                      'found-by-majority' needs {needed}. Start the others with that setting",
-                    config.join.len()
-                );
+                config.join.len()
+            );
+            if not_founding.as_ref() != Some(&why) {
+                not_founding = Some(why.clone());
+                publish(&logged, &not_founding);
+                tracing::info!("{why}");
             }
         }
         sleep(JOIN_PAUSE).await;

@@ -509,7 +509,10 @@ struct Target<'a> {
 impl Target<'_> {
     /// Connects to the member. If another one answers, the two only learn where the other is.
     async fn connect(&self) -> std::io::Result<Trusted> {
-        let welcome = timeout(CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await??;
+        let dialled = timeout(CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await;
+        let dialled = dialled.unwrap_or_else(|late| Err(late.into()));
+        self.greeting.record(self.id, dialled.as_ref().err());
+        let welcome = dialled?;
         self.current
             .get()
             .members

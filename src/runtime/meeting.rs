@@ -1,6 +1,7 @@
 //! Handshakes on sockets, both sides.
 
 use std::io::{Error, ErrorKind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -23,6 +24,8 @@ use crate::peer::handshake::{
     objection_to_welcome, sender_of_description,
 };
 use crate::peer::{Objection, Request, Response};
+use crate::server::Server;
+use crate::server::readiness::LinkFailures;
 use crate::tls::Stream;
 
 /// How long a node of 0.2.0 may take to describe itself.
@@ -63,9 +66,26 @@ pub struct Introduction {
     pub policy: LinkPolicy,
     /// Whether others took this node for one of theirs.
     pub claims: Claims,
+    /// Where failed handshakes are recorded for `status`.
+    pub failures: Arc<LinkFailures>,
 }
 
 impl Introduction {
+    /// The introduction of this server's node.
+    pub fn of(server: &Server) -> Introduction {
+        let config = server.settings.config();
+        Introduction {
+            cluster_name: config.cluster_name.clone(),
+            name: config.node_name.clone(),
+            policy: LinkPolicy {
+                settings: server.settings.clone(),
+                tls: server.tls.clone(),
+            },
+            claims: Claims::default(),
+            failures: server.link_failures.clone(),
+        }
+    }
+
     /// The hello of a member.
     pub fn hello(&self, node: &Node) -> Greeting {
         let membership = node.membership();
@@ -93,6 +113,16 @@ pub struct Greeting {
 }
 
 impl Greeting {
+    /// Records how a handshake with a member has ended.
+    pub fn record(&self, member: NodeId, error: Option<&Error>) {
+        let is_refusal =
+            |error: &&Error| matches!(error.kind(), ErrorKind::PermissionDenied | STRANGER);
+        let why = error.filter(is_refusal).map(Error::to_string);
+        self.introduction
+            .failures
+            .set_refusal(member, why.as_deref());
+    }
+
     /// This greeting, for an address where `peer` is expected.
     pub fn seeking(self, peer: &Member) -> Greeting {
         Greeting {

@@ -42,13 +42,12 @@ use tokio::time::{sleep, timeout};
 
 use self::closable::ClosableStore;
 use self::env::{TokioEnv, random, wall_ms};
-use self::founding::{Claims, ClusterClaim, Halt, Seeds};
+use self::founding::{ClusterClaim, Halt, Seeds};
 use self::healing::{give_up_store, unreadable};
 use self::keeper::{Ended, Keeper, OpenStore};
 use self::links::Links;
 use self::meeting::{Introduction, Welcome};
 use self::pidfile::PidFile;
-use self::protection::LinkPolicy;
 use self::sockets::Listeners;
 use self::supervisor::Supervisor;
 use self::vacant::vacant_node;
@@ -195,8 +194,10 @@ async fn serve(
     watch_for_the_end(&config, &stop)?;
     let mut listeners = Listeners::bind(&config)?;
     // The Unix socket and the file with the process id may lie in it.
-    std::fs::create_dir_all(&config.dir)
-        .map_err(|error| StartError(format!("{}: {error}", config.dir.display())))?;
+    std::fs::create_dir_all(&config.dir).map_err(|error| {
+        let dir = config.dir.display();
+        StartError(format!("{dir}: {error}; set 'dir' to a writable directory"))
+    })?;
     let _socket_file = listeners.bind_unix(&config)?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
     let supervisor = Supervisor::find(config.supervised);
@@ -213,15 +214,7 @@ async fn serve(
     listeners.serve(&server);
     tokio::spawn(server.clone().watch_logins());
     let store = open_store(&config)?;
-    let introduction = Introduction {
-        cluster_name: config.cluster_name.clone(),
-        name: config.node_name.clone(),
-        claims: Claims::default(),
-        policy: LinkPolicy {
-            settings: settings.clone(),
-            tls: server.tls.clone(),
-        },
-    };
+    let introduction = Introduction::of(&server);
     let me = Whoami::take_up(&*store, &config)?;
     let seeds = Seeds::of(&config);
     let joined = tokio::select! {

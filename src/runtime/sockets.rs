@@ -142,8 +142,15 @@ fn bind_all(
                 tracing::debug!("not listening on {}:{port}: {error}", bind.host);
             }
             Err(error) => {
+                let cure = match error.kind() {
+                    std::io::ErrorKind::AddrInUse => {
+                        "stop what listens there, or choose another port"
+                    }
+                    std::io::ErrorKind::PermissionDenied => "choose a port above 1023",
+                    _ => "set 'bind' to an address of this machine",
+                };
                 return Err(StartError(format!(
-                    "Could not listen on {}:{port}: {error}",
+                    "Could not listen on {}:{port}: {error}; {cure}",
                     bind.host
                 )));
             }
@@ -151,7 +158,7 @@ fn bind_all(
     }
     if listeners.is_empty() {
         return Err(StartError(format!(
-            "Could not listen on port {port}: this machine has none of the addresses"
+            "Could not listen on port {port}: this machine has none of the addresses; correct 'bind'"
         )));
     }
     Ok(listeners)

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Server;
 use super::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
+use super::readiness::Unready;
 use crate::env::blocking;
 use crate::tls::Party;
 
@@ -110,38 +111,12 @@ impl Server {
         let server = self.clone();
         match blocking(&*self.node().coordinator.env, move || server.metrics()).await {
             Some(page) => (Status::Ok, page),
-            None => verdict(Err("this node is stopping".to_owned())),
-        }
-    }
-
-    /// Whether this node may coordinate: it holds what it should, and its store takes writes. A restart changes nothing about
-    /// that, so that a node which may not is alive all the same.
-    ///
-    /// # Errors
-    /// Why not.
-    pub fn health(&self) -> Result<(), String> {
-        if self.is_starting() {
-            return Err(
-                "this node is starting: it reads its data, or waits for the cluster that it is to join".to_owned()
-            );
-        }
-        let node = self.node();
-        node.replica()
-            .intake()
-            .check_healthy()
-            .map_err(|fault| fault.to_string())?;
-        if node.is_ready() {
-            Ok(())
-        } else {
-            Err(
-                "this node has not yet taken over what its partitions' other owners have"
-                    .to_owned(),
-            )
+            None => verdict(Err(Unready::Stopping)),
         }
     }
 }
 
-fn verdict(result: Result<(), String>) -> (Status, String) {
+fn verdict(result: Result<(), Unready>) -> (Status, String) {
     match result {
         Ok(()) => (Status::Ok, "ok\n".to_owned()),
         Err(why) => (Status::Unavailable, format!("{why}\n")),
@@ -246,7 +221,10 @@ mod tests {
         for (path, code) in [("/ready", "503"), ("/health", "200")] {
             let answer = ask(&server, &[&format!("GET {path} HTTP/1.1\r\n\r\n")]).await;
             assert_eq!(status(&answer), code);
-            assert!(answer.contains("not yet"), "{answer}");
+            assert!(
+                answer.contains("no quorum: node-2 is out of reach"),
+                "{answer}"
+            );
         }
     }
 

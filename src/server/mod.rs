@@ -33,6 +33,7 @@ mod migrate;
 pub mod observe;
 mod operate;
 pub mod pubsub;
+pub mod readiness;
 mod removal_loss;
 pub mod rename;
 mod scripts;
@@ -138,6 +139,8 @@ pub struct Server {
     pub last_notice: AtomicU64,
     /// Whether its node is not there yet.
     starting: AtomicBool,
+    /// Why it cannot join, or link to a member.
+    pub link_failures: Arc<readiness::LinkFailures>,
     /// Whether it is to stop without waiting for anybody.
     pub hurried: AtomicBool,
     /// What CLIENT PAUSE asked for.
@@ -188,6 +191,7 @@ impl Server {
             slots: Slots::default(),
             last_notice: AtomicU64::new(0),
             starting: AtomicBool::new(false),
+            link_failures: Arc::default(),
             hurried: AtomicBool::new(false),
             pause: ArcSwapOption::empty(),
         });

@@ -57,7 +57,11 @@ impl Server {
         if (self.is_starting() || session.early.is_some())
             && (!needs_no_node(call.spec) || is_misled())
         {
-            return Err(LOADING.into());
+            // Libraries compare the text, so only this store's own commands get another.
+            return Err(match (call.spec.group, self.link_failures.joining()) {
+                (Group::Dynamo, Some(why)) => format!("LOADING {why}").into(),
+                _ => LOADING.into(),
+            });
         }
         Ok(())
     }

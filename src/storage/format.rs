@@ -72,7 +72,7 @@ const MARK_VERSION: u8 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process, or this one, has it open.
-    #[error("{} is in use by another process", .0.display())]
+    #[error("{} is in use by another process: stop that one, or choose another 'dir'", .0.display())]
     InUse(PathBuf),
     /// It has something of the name that this program would give to its own, and nothing says that it is a data directory.
     #[error(
@@ -578,7 +578,10 @@ mod tests {
         assert!(matches!(error, OpenError::InUse(_)));
         assert_eq!(
             error.to_string(),
-            format!("{} is in use by another process", tmp.path().display())
+            format!(
+                "{} is in use by another process: stop that one, or choose another 'dir'",
+                tmp.path().display()
+            )
         );
     }
 

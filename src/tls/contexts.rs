@@ -30,7 +30,7 @@ impl Contexts {
         let own_files = config
             .server
             .as_ref()
-            .ok_or_else(|| TlsError("tls-cert-file is not set".into()))?;
+            .ok_or_else(|| TlsError("tls-cert-file is not set; set it and tls-key-file".into()))?;
         let own = files::identity(own_files)?;
         let dialler = config
             .client

@@ -24,7 +24,13 @@ pub fn wrong(path: &Path, why: impl Display) -> TlsError {
 
 /// A file's text without indentation, which is what pasting it into YAML leaves.
 fn text(path: &Path) -> Result<String, TlsError> {
-    let text = decode(&fs::read(path).map_err(|error| wrong(path, error))?);
+    let unreadable = |error| {
+        wrong(
+            path,
+            format!("{error}; check the path, and that this user may read it"),
+        )
+    };
+    let text = decode(&fs::read(path).map_err(unreadable)?);
     Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
@@ -56,7 +62,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
         sound.ok_or_else(|| {
             wrong(
                 path,
-                format!("the certificate that begins in line {line} is damaged or cut off"),
+                format!("the certificate that begins in line {line} is damaged or cut off; copy the file again"),
             )
         })
     };
@@ -64,7 +70,10 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
         .map(read)
         .collect::<Result<Vec<_>, _>>()?;
     if all.is_empty() {
-        Err(wrong(path, "it holds no certificate in PEM form"))
+        Err(wrong(
+            path,
+            "it holds no certificate in PEM form; name a file with 'BEGIN CERTIFICATE'",
+        ))
     } else {
         Ok(all)
     }
@@ -72,12 +81,18 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
 
 fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let found = sections(&text(path)?, "PRIVATE KEY").next();
-    let (line, section) =
-        found.ok_or_else(|| wrong(path, "it holds no private key in PEM form"))?;
+    let (line, section) = found.ok_or_else(|| {
+        wrong(
+            path,
+            "it holds no private key in PEM form; name a file with 'PRIVATE KEY'",
+        )
+    })?;
     let damaged = || {
         wrong(
             path,
-            format!("the key that begins in line {line} is damaged or cut off"),
+            format!(
+                "the key that begins in line {line} is damaged or cut off; copy the file again"
+            ),
         )
     };
     let outdated = || {
@@ -93,7 +108,7 @@ fn key(path: &Path, password: Option<&Secret>) -> Result<PrivateKeyDer<'static>,
         return PrivateKeyDer::from_pem_slice(section.as_bytes()).map_err(|_| damaged());
     }
     let password = password
-        .ok_or_else(|| wrong(path, "the key is encrypted, and no password is set for it"))?;
+        .ok_or_else(|| wrong(path, "the key is encrypted, and no password is set for it; set tls-key-file-pass, or tls-client-key-file-pass"))?;
     let (_, document) = SecretDocument::from_pem(&section).map_err(|_| damaged())?;
     let encrypted =
         EncryptedPrivateKeyInfo::try_from(document.as_bytes()).map_err(|_| outdated())?;
@@ -116,7 +131,7 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
         Certificate::from_der(&chain[0]).map_err(|error| wrong(&files.certificate, error))?;
     if key.public_key() != public_key(&leaf) {
         let why = format!(
-            "the certificate does not match the key in {}",
+            "the certificate does not match the key in {}; name the key that it was issued for",
             files.key.display()
         );
         return Err(wrong(&files.certificate, why));
@@ -126,7 +141,10 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     if validity.not_after.to_unix_duration().as_secs() < now {
         return Err(wrong(
             &files.certificate,
-            format!("the certificate expired at {}", validity.not_after),
+            format!(
+                "the certificate expired at {}; renew it",
+                validity.not_after
+            ),
         ));
     }
     // One that was issued a moment ago by a machine whose clock is ahead is no reason to stay down.
@@ -134,7 +152,7 @@ pub fn identity(files: &KeyFiles) -> Result<Arc<CertifiedKey>, TlsError> {
         return Err(wrong(
             &files.certificate,
             format!(
-                "the certificate is not valid before {}",
+                "the certificate is not valid before {}; check the clock",
                 validity.not_before
             ),
         ));

@@ -3,7 +3,6 @@
 import collections
 import contextlib
 import dataclasses
-import http.client
 import pathlib
 import re
 import subprocess
@@ -79,9 +78,7 @@ def has_formed(local: nodes.Local) -> bool:
 
 
 def is_ready(port: int) -> bool:
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port + 20000, timeout=nodes.PATIENCE)) as metrics:
-        metrics.request("GET", "/ready")
-        return metrics.getresponse().status == 200
+    return b"\r\nready:1\r\n" in nodes.ask(port, "INFO redynamo")
 
 
 def alone(node: nodes.Node) -> Iterator[Servers]:

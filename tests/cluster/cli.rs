@@ -54,7 +54,7 @@ fn an_unknown_directive_ends_the_program_with_code_1_and_a_suggestion() {
     assert_eq!(output.status.code(), Some(1));
     let said = text(&output.stderr);
     assert!(
-        said.contains("FATAL CONFIG FILE ERROR") && said.contains(">>> '--maxmemry 1gb'"),
+        said.lines().count() == 1 && said.starts_with("'--maxmemry 1gb': "),
         "{said}"
     );
     assert!(said.contains("Did you mean 'maxmemory'?"), "{said}");

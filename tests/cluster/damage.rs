@@ -103,7 +103,7 @@ fn scrub(node: &Node) {
     eventually("the scrub has ended", || says(node, &["scrubbing:0"]));
 }
 
-fn tool(node: &Node, words: &[&str]) -> (bool, String) {
+pub fn tool(node: &Node, words: &[&str]) -> (bool, String) {
     let port = node.port.to_string();
     let output = program()
         .args(words)
@@ -117,7 +117,7 @@ fn tool(node: &Node, words: &[&str]) -> (bool, String) {
     )
 }
 
-fn files(path: &Path) -> Vec<PathBuf> {
+pub fn files(path: &Path) -> Vec<PathBuf> {
     match fs::read_dir(path) {
         Ok(entries) => entries
             .flat_map(|entry| files(&entry.unwrap().path()))
@@ -143,7 +143,7 @@ fn largest(node: &Node, prefix: &str) -> (PathBuf, u64) {
     (path, len)
 }
 
-fn flip(path: &Path, at: u64) {
+pub fn flip(path: &Path, at: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();

@@ -10,15 +10,15 @@ use super::disk::{takes_writes, wait_until};
 use super::process::{Node, TIMEOUT};
 use super::wire::{Value, request};
 
-const SYNCS: &str = "fsync,fdatasync";
+pub const SYNCS: &str = "fsync,fdatasync";
 /// In microseconds: for longer than the test may take.
 const HANGS: &str = "delay_enter=300000000";
 
 /// strace, attached to a process: some of its system calls do something else.
-struct Injection(Child);
+pub struct Injection(Child);
 
 impl Injection {
-    fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Injection {
+    pub fn into(pid: u32, calls: &str, fault: &str, files: &[PathBuf]) -> Injection {
         let mut command = Command::new("strace");
         let (trace, inject) = (format!("trace={calls}"), format!("inject={calls}:{fault}"));
         command.args([

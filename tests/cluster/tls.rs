@@ -312,7 +312,11 @@ fn files_that_openssl_makes_are_taken() {
             password,
         ])
     };
-    assert!(set("").error().ends_with("no password is set for it"));
+    assert!(
+        set("")
+            .error()
+            .contains("no password is set for it; set tls-key-file-pass")
+    );
     assert!(
         set("wrong")
             .error()

@@ -219,6 +219,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     health: Health {
                         ready: false,
                         votes: true,
+                        ..Health::WELL
                     },
                     now_ms: 0,
                     outlook: Outlook::default(),

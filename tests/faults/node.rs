@@ -300,8 +300,8 @@ impl Node {
 
     /// Whether it holds what it should and its store takes writes, as it says itself.
     pub fn is_ready(&self) -> bool {
-        self.page("/ready")
-            .is_ok_and(|answer| answer.split(' ').nth(1) == Some("200"))
+        self.page("/metrics")
+            .is_ok_and(|page| page.contains("\nredynamo_ready 1\n"))
     }
 
     /// The whole answer of its admin port.

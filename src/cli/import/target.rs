@@ -104,7 +104,7 @@ fn classify(error: &[u8]) -> Failure {
         | ErrorCode::NoPermission
         | ErrorCode::NoAuth
         | ErrorCode::WrongPassword => Failure::Fatal(one_line(error)),
-        ErrorCode::Other => Failure::Uncertain(one_line(error)),
+        ErrorCode::Loading | ErrorCode::Other => Failure::Uncertain(one_line(error)),
     }
 }
 

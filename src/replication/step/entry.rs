@@ -81,7 +81,7 @@ pub fn key_ids(task: &Task) -> KeyIds {
 }
 
 /// Whether the quorum of a read or a write need not meet those of all others.
-pub(super) fn is_weak(
+pub fn is_weak(
     coordinator: &Coordinator,
     view: &ClusterView,
     region: Region,

@@ -329,6 +329,8 @@ fn own(
     facts.extend(disk(server, usage, process));
     facts.extend(replication());
     facts.extend(health(server));
+    facts.extend(server.readiness_facts());
+    facts.extend(server.backup_facts());
     facts.extend(background(server));
     facts
 }
@@ -410,6 +412,10 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
         ("partitions_owned", census.owned.to_string()),
         ("partitions_coordinated", census.coordinated.to_string()),
         ("partitions_unsettled", census.catching_up.to_string()),
+        (
+            "layout_changing",
+            u8::from(server.node().coordinator.view.load().epoch.is_changing()).to_string(),
+        ),
         ("layout_version", layout.layout().version().to_string()),
         ("layout_hash", format!("{:032x}", layout.hash())),
     ]
@@ -428,6 +434,7 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
         ("storage_journal_bytes", usage.wal_bytes),
         ("storage_memtable_bytes", usage.memtable_bytes),
         ("storage_tables", usage.tables),
+        ("storage_flushes_pending", usage.flushes_pending),
         ("storage_compactions_running", usage.compactions_running),
         ("storage_cache_bytes", usage.cache_bytes),
         ("row_cache_bytes", replica.cache_bytes()),
@@ -466,6 +473,7 @@ fn replication() -> Vec<(&'static str, String)> {
         ("spanning_steps", &metrics::SPANNING_STEPS),
         ("hedged_reads", &metrics::HEDGED_READS),
         ("hedges_won", &metrics::HEDGES_WON),
+        ("sync_missed_rows", &metrics::SYNC_MISSED_ROWS),
         ("synced_regions", &metrics::SYNCED_REGIONS),
         ("hints_delivered", &metrics::HINTS_DELIVERED),
         ("transferred_rows", &metrics::TRANSFERRED_ROWS),

@@ -156,7 +156,8 @@ impl Server {
         );
     }
 
-    fn backup_age(&self, page: &mut MetricsPage) {
+    /// The age of the last good backup in seconds, and the age that the schedule allows: 0 without one.
+    fn backup_age_and_limit(&self) -> (u64, u64) {
         let (last, now) = (self.node().backups.last_backup(), self.now_ms() / 1000);
         let good = last.good_ms.map(|ms| ms / 1000);
         // The backup of the latest scheduled time may still be running, so the one before it sets the limit.
@@ -166,19 +167,34 @@ impl Server {
             .schedule
             .as_ref()
             .and_then(|times| times.before(times.before(now + 1)?));
-        page.whole(
-            &m::BACKUP_AGE,
-            &[],
-            good.map_or(self.started.elapsed().as_secs(), |at| {
-                now.saturating_sub(at)
-            }),
+        let since = |at: u64| now.saturating_sub(at);
+        (
+            good.map_or(self.started.elapsed().as_secs(), since),
+            due.map_or(0, since),
+        )
+    }
+
+    /// What the alerts about backups watch, as lines of `INFO`.
+    pub(super) fn backup_facts(&self) -> [(&'static str, String); 2] {
+        let (last, (age, limit)) = (
+            self.node().backups.last_backup(),
+            self.backup_age_and_limit(),
         );
-        page.whole(
-            &m::BACKUP_AGE_LIMIT,
-            &[],
-            due.map_or(0, |at| now.saturating_sub(at)),
+        [
+            ("backup_failed", last.failed || last.incomplete),
+            ("backup_overdue", limit > 0 && age > limit),
+        ]
+        .map(|(name, is_so)| (name, u8::from(is_so).to_string()))
+    }
+
+    fn backup_age(&self, page: &mut MetricsPage) {
+        let (last, (age, limit)) = (
+            self.node().backups.last_backup(),
+            self.backup_age_and_limit(),
         );
-        page.whole(&m::BACKUP_TIME, &[], good.unwrap_or(0));
+        page.whole(&m::BACKUP_AGE, &[], age);
+        page.whole(&m::BACKUP_AGE_LIMIT, &[], limit);
+        page.whole(&m::BACKUP_TIME, &[], last.good_ms.unwrap_or(0) / 1000);
         page.whole(
             &m::BACKUP_FAILED,
             &[],

@@ -3,6 +3,7 @@
 
 pub mod doctor;
 pub mod status;
+mod verdict;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +49,18 @@ pub struct SurveyedNode {
     /// What the node that was asked first believes of it: `live`, `suspect`, `cut`, `dead`, `away`.
     pub opinion: String,
     /// The node's own report, or why it is missing.
-    pub own: Result<Own, String>,
+    pub own: Result<Own, NoReport>,
+}
+
+/// Why a member has given no report.
+#[derive(Debug, Clone)]
+pub enum NoReport {
+    /// It does not answer.
+    Silent(String),
+    /// It reads its data, or tries to join.
+    Starting(String),
+    /// It refuses the login or a command.
+    Denied(String),
 }
 
 /// What a node says of itself.
@@ -78,6 +90,11 @@ pub struct Peer {
 }
 
 impl Survey {
+    /// The members that own data.
+    pub fn owners(&self) -> impl Iterator<Item = &SurveyedNode> {
+        self.nodes.iter().filter(|node| node.owned > 0)
+    }
+
     /// Those that answered, with what they said.
     pub fn answered(&self) -> impl Iterator<Item = (&SurveyedNode, &Own)> {
         self.nodes
@@ -169,6 +186,11 @@ impl Own {
         self.text(name).parse().unwrap_or(0.0)
     }
 
+    /// Whether the node has all data that it can get. A node of 0.2.0 says only whether it is ready.
+    pub fn has_caught_up(&self) -> bool {
+        self.is("caught_up") || self.is("ready")
+    }
+
     /// Whether INFO says 1.
     pub fn is(&self, name: &str) -> bool {
         self.text(name) == "1"
@@ -225,7 +247,7 @@ impl Server {
                     .remove(&text(field(member, "id")))
                     .map(|own| own.map_err(|why| why.to_string()))
                     .unwrap_or_else(|| Err("it has just come".into()));
-                let own = own.map(|own| match items(&own) {
+                let own = own.map_err(NoReport::Silent).map(|own| match items(&own) {
                     [info, settings, members] => Own::of(info, settings, members),
                     _ => Own::default(),
                 });

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{Own, Survey, SurveyedNode};
+use super::verdict::served_keys;
+use super::{NoReport, Own, Survey, SurveyedNode};
+use crate::replication::availability::KeyShare;
 use crate::storage::DAMAGE_HELP;
 
 /// Settings that have to be the same on every node.
@@ -24,6 +26,9 @@ pub(super) const ALIKE: [&str; 11] = [
 
 /// Files that the store and the links to other nodes need besides clients.
 const OWN_FILES: f64 = 512.0;
+
+/// The default of `max-clock-skew-ms`, for a node that does not show its settings.
+const USUAL_SKEW_MS: u64 = 500;
 
 /// How bad something is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,15 +77,18 @@ impl fmt::Display for Finding {
 type Check = fn(&Survey) -> Vec<Finding>;
 
 /// Every check, with the message to show when it passes.
-const CHECKS: [(Check, &str); 14] = [
+const CHECKS: [(Check, &str); 17] = [
     (answers, "all nodes answer"),
+    (quorums, "all keys have their quorums"),
     (reachability, "all nodes reach each other"),
     (layouts, "all nodes have the same layout"),
-    (health, "all nodes count in quorums and coordinate"),
+    (health, "all nodes have caught up and take writes"),
     (copies, "there are enough nodes and zones for all copies"),
     (clocks, "the clocks agree"),
     (disks, "there is room on all disks"),
     (damage, "no stored data is known to be damaged"),
+    (backups, "no backup has failed or is overdue"),
+    (strain, "no node shows signs of strain"),
     (limits, "enough files may be open for all clients"),
     (settings, "settings that have to be alike are"),
     (certificates, "no certificate expires within a month"),
@@ -94,11 +102,16 @@ const CHECKS: [(Check, &str); 14] = [
 
 /// What is wrong, and what is not.
 pub fn findings(survey: &Survey) -> Vec<Finding> {
+    let checked = if survey.answered().count() < survey.nodes.len() {
+        "the nodes that answer"
+    } else {
+        "all nodes"
+    };
     let look = |(check, well): &(Check, &str)| match check(survey) {
         found if found.is_empty() => {
             vec![Finding {
                 grade: Grade::Good,
-                what: (*well).to_owned(),
+                what: well.replace("all nodes", checked),
                 advice: String::new(),
             }]
         }
@@ -153,15 +166,120 @@ fn certificates(survey: &Survey) -> Vec<Finding> {
 }
 
 fn answers(survey: &Survey) -> Vec<Finding> {
-    let silent = survey
-        .nodes
-        .iter()
-        .filter_map(|node| Some((node, node.own.as_ref().err()?)));
-    let advice = "start it again with the same directory: redynamo help RedynamoNodeDown; \
-                  if it hangs: redynamo help RedynamoNodeSilent";
-    silent
-        .map(|(node, why)| bad(format!("{} does not answer: {why}", node.name), advice))
-        .collect()
+    let finding = |node: &SurveyedNode| {
+        let name = &node.name;
+        Some(match node.own.as_ref().err()? {
+            NoReport::Starting(why) => bad(
+                format!("{name} is starting: {why}"),
+                "it goes on by itself, unless this names a mistake",
+            ),
+            NoReport::Denied(why) => bad(
+                format!("{name} refuses to report: {why}"),
+                "it runs: give it the same users and passwords as the others",
+            ),
+            NoReport::Silent(why) => {
+                let advice = if node.opinion == "live" {
+                    format!(
+                        "other nodes heard it a moment ago: check the way from here to {}; redynamo help RedynamoNodeSilent",
+                        node.address
+                    )
+                } else {
+                    "start it again with the same directory: redynamo help RedynamoNodeDown; \
+                     if it hangs: redynamo help RedynamoNodeSilent"
+                        .to_owned()
+                };
+                bad(format!("{name} does not answer: {why}"), &advice)
+            }
+        })
+    };
+    survey.nodes.iter().filter_map(finding).collect()
+}
+
+fn quorums(survey: &Survey) -> Vec<Finding> {
+    if survey.availability().is_none() {
+        return vec![doubtful(
+            "nodes of 0.2.0 do not say whether keys have their quorums".to_owned(),
+            "upgrade them",
+        )];
+    }
+    let finding = |(node, own): (&SurveyedNode, &Own)| {
+        let available = own.availability()?;
+        if available.readable.min(available.writable) == KeyShare::All && !available.needs_stand_ins
+        {
+            return None;
+        }
+        let mut what = format!("at {}, {}", node.name, served_keys(available));
+        if !available.serves {
+            what = format!("{what}: {}", own.text("not_serving"));
+        }
+        Some(bad(
+            what,
+            "bring nodes back, and stop no other: redynamo help RedynamoQuorumAtRisk",
+        ))
+    };
+    survey.answered().filter_map(finding).collect()
+}
+
+/// What to look for in a node's report, what that says of the node, and the advice.
+type Symptom = (fn(&Own) -> bool, &'static str, &'static str);
+
+fn warnings(survey: &Survey, symptoms: &[Symptom]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (shows, what, advice) in symptoms {
+        let nodes = survey.answered().filter(|(_, own)| shows(own));
+        found.extend(nodes.map(|(node, _)| doubtful(format!("{} {what}", node.name), advice)));
+    }
+    found
+}
+
+fn backups(survey: &Survey) -> Vec<Finding> {
+    const SYMPTOMS: [Symptom; 2] = [
+        (
+            |own| own.is("backup_failed"),
+            "could not complete its last backup",
+            "'redynamo backup' at that node says why; redynamo help RedynamoBackupFailed",
+        ),
+        (
+            |own| own.is("backup_overdue"),
+            "has missed a scheduled backup",
+            "redynamo help RedynamoBackupTooOld",
+        ),
+    ];
+    warnings(survey, &SYMPTOMS)
+}
+
+/// The limits are those of the alerts.
+fn strain(survey: &Survey) -> Vec<Finding> {
+    const SYMPTOMS: [Symptom; 5] = [
+        (
+            |own| own.number("foreground_p99_us") > 300_000.0,
+            "takes over 300 ms for one command in 100",
+            "redynamo help RedynamoSlow",
+        ),
+        (
+            |own| own.number("storage_flushes_pending") > 1.0,
+            "takes writes faster than its disk does",
+            "redynamo help RedynamoCompactionBacklog",
+        ),
+        (
+            |own| own.number("open_files") > 0.8 * own.number("open_files_limit"),
+            "has nearly as many files open as it may",
+            "redynamo help RedynamoFileDescriptors",
+        ),
+        (
+            |own| {
+                own.number("keys_with_siblings") as u64 > (super::status::keys(own) / 100).max(100)
+            },
+            "has many keys with several values",
+            "redynamo help RedynamoTooManySiblings",
+        ),
+        (
+            |own| own.number("sync_missed_rows") > 0.0,
+            "has had to repeat a comparison that missed rows",
+            "redynamo help RedynamoSyncMissedRows",
+        ),
+    ];
+    warnings(survey, &SYMPTOMS)
 }
 
 fn reachability(survey: &Survey) -> Vec<Finding> {
@@ -182,15 +300,20 @@ fn reachability(survey: &Survey) -> Vec<Finding> {
         })
     });
     let advice = "the network between them is cut, a firewall closes the port for nodes (client port + 10000), or one of them has \
-                  founded a cluster of its own: its log has the reason";
+                  founded a cluster of its own: its log has the reason; redynamo help RedynamoNetworkCut";
     missed.map(|what| bad(what, advice)).collect()
 }
 
 fn layouts(survey: &Survey) -> Vec<Finding> {
     let hashes = by_value(survey, |_, own| own.text("layout_hash").to_owned());
     let advice = "it passes when all have heard of the latest: see DYNAMO.TRANSFERS; redynamo help RedynamoLayoutDisagreement";
+    let is_changing = survey.answered().any(|(_, own)| own.is("layout_changing"));
     different(&hashes)
-        .map(|who| doubtful(format!("layouts differ: {who}"), advice))
+        .map(|who| format!("layouts differ: {who}"))
+        .or_else(|| {
+            is_changing.then(|| "the layout is changing, which needs every member".to_owned())
+        })
+        .map(|what| doubtful(what, advice))
         .into_iter()
         .collect()
 }
@@ -214,7 +337,7 @@ fn of_health(name: &str, own: &Own) -> Option<Finding> {
             format!("{name} may have lost what it acknowledged, and does not count in quorums"),
             advice,
         ))
-    } else if !own.is("ready") && own.text("damage").is_empty() {
+    } else if !own.has_caught_up() && own.text("damage").is_empty() {
         Some(doubtful(
             format!("{name} catches up with the others and coordinates nothing yet"),
             "wait",
@@ -266,14 +389,14 @@ fn copies(survey: &Survey) -> Vec<Finding> {
         .split(',')
         .filter_map(|one| one.split_once('=')?.1.parse().ok());
     let wanted = of_databases.fold(own.number("replicas") as usize, usize::max);
-    let zones: BTreeSet<&str> = survey.nodes.iter().map(|node| node.zone.as_str()).collect();
+    let zones: BTreeSet<&str> = survey.owners().map(|node| node.zone.as_str()).collect();
     let mut found = Vec::new();
-    // A single node is taken for a trial setup.
-    if survey.nodes.len() > 1 && survey.nodes.len() < wanted {
-        let what = format!(
-            "{wanted} copies are wanted, and there are {} nodes",
-            survey.nodes.len()
-        );
+    let owners = survey.owners().count();
+    if owners < wanted {
+        let what = match owners {
+            1 => "there is only one copy of each key".to_owned(),
+            _ => format!("{wanted} copies are wanted, and there are {owners} nodes"),
+        };
         found.push(doubtful(what, "start more nodes with --join"));
     }
     if zones.len() > 1 && zones.len() < wanted {
@@ -292,7 +415,7 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
             .settings
             .get("max-clock-skew-ms")
             .and_then(|text| text.parse().ok())
-            .unwrap_or(u64::MAX);
+            .unwrap_or(USUAL_SKEW_MS);
         let peers = own.peers.iter().filter(|peer| peer.live);
         let off = peers.filter_map(move |peer| {
             Some((peer, peer.ahead_ms.filter(|ms| ms.unsigned_abs() > limit)?))
@@ -322,7 +445,7 @@ fn disks(survey: &Survey) -> Vec<Finding> {
             )
         })
     });
-    let advice = "make room; with less than 'disk-free-min' the node takes in deletions only";
+    let advice = "make room; with less than 'disk-free-min' the node takes in deletions only: redynamo help RedynamoDiskNearlyFull";
     full.map(|what| bad(what, advice)).collect()
 }
 
@@ -340,6 +463,15 @@ fn limits(survey: &Survey) -> Vec<Finding> {
 }
 
 fn settings(survey: &Survey) -> Vec<Finding> {
+    const HIDDEN: Symptom = (
+        |own| own.settings.is_empty(),
+        "does not show its settings",
+        "to compare them, this user needs the right +config|get",
+    );
+    let hidden = warnings(survey, &[HIDDEN]);
+    if !hidden.is_empty() {
+        return hidden;
+    }
     let differing = ALIKE.iter().filter_map(|name| {
         let values = by_value(survey, |_, own| {
             own.settings.get(*name).cloned().unwrap_or_default()
@@ -428,6 +560,7 @@ pub(crate) mod tests {
                 "cluster_name:redynamo layout_version:1 layout_hash:ab partitions:256 replicas:3 ready:1 counted:1 \
                  amnesiac:0 db0:keys=5,expires=0 db1:keys=0 keys_with_siblings:0 instantaneous_ops_per_sec:100 \
                  foreground_p99_us:1500 storage_disk_bytes:2097152 disk_free_bytes:900 disk_size_bytes:1000 hints:0 \
+                 keys_readable:all keys_writable:all failures_tolerated:1 \
                  maxclients:10000 open_files_limit:100000 oldest_unverified_seconds:5 redynamo_version:0.1.0",
             ),
             features: 0x7f,
@@ -483,9 +616,25 @@ pub(crate) mod tests {
         fn says(survey: &mut Survey, name: &str, value: &str) {
             own(survey).info.insert(name.to_owned(), value.to_owned());
         }
-        let faults: [(Fault, &str); 15] = [
+        let faults: [(Fault, &str); 19] = [
             (
-                |all| all.nodes[1].own = Err("it refuses".into()),
+                |all| says(all, "backup_overdue", "1"),
+                "node-2 has missed a scheduled backup",
+            ),
+            (
+                |all| says(all, "foreground_p99_us", "400000"),
+                "node-2 takes over 300 ms for one command in 100",
+            ),
+            (
+                |all| says(all, "storage_flushes_pending", "2"),
+                "node-2 takes writes faster than its disk does",
+            ),
+            (
+                |all| says(all, "sync_missed_rows", "1"),
+                "node-2 has had to repeat a comparison that missed rows",
+            ),
+            (
+                |all| all.nodes[1].own = Err(NoReport::Silent("it refuses".into())),
                 "node-2 does not answer: it refuses",
             ),
             (

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde_json::{Value, json};
 
 use super::doctor::{Grade, findings};
-use super::{Own, Survey, SurveyedNode};
+use super::{NoReport, Own, Survey, SurveyedNode};
 
 /// A title, and what stands below it.
 type Column = (&'static str, fn(&SurveyedNode, &Own) -> String);
@@ -49,10 +49,19 @@ fn state(own: &Own) -> &'static str {
         "damaged"
     } else if own.is("amnesiac") {
         "recovering"
-    } else if !own.is("ready") {
+    } else if !own.has_caught_up() {
         "catching up"
     } else {
         "live"
+    }
+}
+
+/// The state of any member: its own word, or what the asked node believes of it.
+fn state_of(node: &SurveyedNode) -> &str {
+    match &node.own {
+        Ok(own) => state(own),
+        Err(NoReport::Starting(_)) => "starting",
+        Err(_) => &node.opinion,
     }
 }
 
@@ -62,7 +71,7 @@ pub fn line(node: &SurveyedNode) -> Vec<String> {
         Ok(own) => COLUMNS.iter().map(|(_, show)| show(node, own)).collect(),
         Err(_) => {
             let known = [
-                node.opinion.clone(),
+                state_of(node).to_owned(),
                 node.zone.clone(),
                 node.weight.to_string(),
             ];
@@ -74,9 +83,8 @@ pub fn line(node: &SurveyedNode) -> Vec<String> {
     }
 }
 
-/// The whole cluster in a line.
-pub fn summary(survey: &Survey) -> String {
-    let answered = survey.answered().count();
+/// What the cluster holds, in a line.
+pub fn contents(survey: &Survey) -> String {
     let own = |name: &str| {
         survey
             .answered()
@@ -94,19 +102,24 @@ pub fn summary(survey: &Survey) -> String {
         format!(" (by database: {of_databases})")
     };
     let keys = survey.answered().next().map_or(0, |(_, own)| keys(own));
+    let copies = match own("replicas")
+        .parse::<usize>()
+        .unwrap_or(0)
+        .min(survey.owners().count())
+    {
+        1 => "1 copy".to_owned(),
+        count => format!("{count} copies"),
+    };
     format!(
-        "{}: {answered} of {} nodes answer, layout {}, {} partitions, {} copies of each{apart}, {keys} keys, {} with siblings",
-        own("cluster_name"),
-        survey.nodes.len(),
+        "layout {}, {} partitions, {copies} of each{apart}, {keys} keys, {} with siblings",
         own("layout_version"),
         own("partitions"),
-        own("replicas"),
         own("keys_with_siblings"),
     )
 }
 
 /// Keys of all databases.
-fn keys(own: &Own) -> u64 {
+pub(super) fn keys(own: &Own) -> u64 {
     let databases = own.info.iter().filter(|(name, _)| {
         name.strip_prefix("db")
             .is_some_and(|db| db.parse::<u8>().is_ok())
@@ -135,7 +148,12 @@ pub fn text(survey: &Survey) -> String {
             .iter()
             .map(|node| [vec![node.name.clone()], line(node)].concat()),
     );
-    let mut out = format!("{}\n\n{}\n", summary(survey), table(&rows));
+    let mut out = format!(
+        "{}\n\n{}\n{}\n\n",
+        survey.verdict(),
+        table(&rows),
+        contents(survey)
+    );
     let wrong: Vec<_> = findings(survey)
         .into_iter()
         .filter(|finding| finding.grade != Grade::Good)
@@ -156,15 +174,19 @@ pub fn to_json(survey: &Survey) -> Value {
         let own = node.own.as_ref().ok();
         json!({
             "name": node.name, "address": node.address, "zone": node.zone, "weight": node.weight,
-            "answers": own.is_some(), "state": own.map_or_else(|| node.opinion.as_str(), |own| state(own)),
+            "answers": own.is_some(), "state": state_of(node),
             "partitions": node.owned, "info": own.map(|own| &own.info),
         })
     };
     let findings = findings(survey)
         .into_iter()
         .map(|finding| json!({"grade": finding.grade.word(), "what": finding.what, "advice": finding.advice}));
+    let available = survey.availability().map(|(available, _)| available);
     json!({
-        "summary": summary(survey), "nodes": survey.nodes.iter().map(node).collect::<Vec<_>>(),
+        "summary": format!("{}, {}", survey.attendance(), contents(survey)), "verdict": survey.verdict(),
+        "readable": available.map(|it| it.readable.word()), "writable": available.map(|it| it.writable.word()),
+        "failures-tolerated": available.map(|it| it.failures_tolerated),
+        "nodes": survey.nodes.iter().map(node).collect::<Vec<_>>(),
         "findings": findings.collect::<Vec<_>>(),
     })
 }
@@ -226,12 +248,16 @@ mod tests {
         let shown = text(&survey);
         assert!(
             shown.starts_with(
-                "redynamo: 3 of 3 nodes answer, layout 1, 256 partitions, 3 copies of each, 5 keys"
+                "redynamo: 3 of 3 nodes answer, all keys can be read and written, 1 node may fail\n"
             ),
             "{shown}"
         );
         assert!(
             shown.contains("\nnode-1  live   default  1       100 %  100         1.5 ms  2 MB"),
+            "{shown}"
+        );
+        assert!(
+            shown.contains("\nlayout 1, 256 partitions, 3 copies of each, 5 keys"),
             "{shown}"
         );
         assert!(shown.ends_with("\nEverything is well.\n"), "{shown}");
@@ -245,7 +271,7 @@ mod tests {
         let unmeasured = &mut survey.nodes[0].own.as_mut().unwrap().info;
         unmeasured.retain(|name, _| !name.starts_with("disk_"));
         assert!(!text(&survey).contains(" 0 %"), "{}", text(&survey));
-        survey.nodes[1].own = Err("it refuses".into());
+        survey.nodes[1].own = Err(NoReport::Silent("it refuses".into()));
         survey.nodes[1].opinion = "dead".into();
         let shown = text(&survey);
         assert!(

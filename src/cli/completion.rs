@@ -1,0 +1,75 @@
+//! Waiting for the end of orders that a node answers at once.
+
+use std::io;
+
+use tokio::time::sleep;
+
+use super::client::{NodeClient, field, int, items, text};
+use super::orders::LOOK;
+use super::output::eprint_line;
+use super::survey::{Entrance, SurveyedNode, connect_to};
+use crate::resp::Reply;
+
+/// After so many looks at which nothing happens, nothing more is expected.
+const IDLE_LOOKS: u32 = 20;
+
+/// Waits until the comparisons of `DYNAMO.SYNC NOW` are done.
+pub(super) async fn until_compared(client: &mut NodeClient) -> io::Result<()> {
+    let (mut before, mut idle) = (0, 0);
+    loop {
+        let status = client.ask(&["DYNAMO.SYNC"])?;
+        let left = int(field(&status, "wanted")).unwrap_or(0);
+        if left == 0 {
+            return Ok(());
+        }
+        if left != before {
+            (before, idle) = (left, 0);
+        } else if *field(&status, "running") == Reply::Nil {
+            idle += 1;
+        }
+        if idle == IDLE_LOOKS {
+            return Err(io::Error::other(format!(
+                "{left} copies are not compared yet: 'redynamo status' shows which node is down or takes no writes"
+            )));
+        }
+        sleep(LOOK).await;
+    }
+}
+
+/// Waits until the other nodes know the members, layout and staged changes that the node of `client` knows, so that the next
+/// order may go to any of them. One that cannot be asked from here is left to gossip.
+pub(super) async fn until_known_to_all(
+    client: &mut NodeClient,
+    entrance: &Entrance,
+) -> io::Result<()> {
+    // The order is done, even if its user may not list the members.
+    let members = client.ask(&["DYNAMO.NODES"]).unwrap_or(Reply::Nil);
+    let is = |node: &Reply, name: &str| *field(node, name) == Reply::Bool(true);
+    let mut behind: Vec<_> = items(&members)
+        .iter()
+        .filter(|node| is(node, "live") && !is(node, "myself"))
+        .map(SurveyedNode::of)
+        .filter_map(|node| Some((connect_to(entrance, &node).ok()?, node.name)))
+        .collect();
+    for _ in 0..IDLE_LOOKS {
+        let ours = knowledge(client)?;
+        behind.retain_mut(|(other, _)| knowledge(other).is_ok_and(|theirs| theirs != ours));
+        if behind.is_empty() {
+            break;
+        }
+        sleep(LOOK).await;
+    }
+    for (_, name) in behind {
+        eprint_line(format_args!("Warning: {name} has not heard of this yet"));
+    }
+    Ok(())
+}
+
+fn knowledge(client: &mut NodeClient) -> io::Result<(String, usize, Reply)> {
+    let layout = client.ask(&["DYNAMO.LAYOUT"])?;
+    Ok((
+        text(field(&layout, "hash")),
+        items(field(&layout, "nodes")).len(),
+        field(&layout, "staged").clone(),
+    ))
+}

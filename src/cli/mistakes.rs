@@ -1,0 +1,86 @@
+//! Wrong flags and addresses, each as one line with its cause and its cure.
+
+use std::io::{Error, ErrorKind};
+
+use super::Refusal;
+use super::survey::Entrance;
+use crate::config::{Config, ConfigError, Origin};
+
+/// A wrong setting, with the `topic` of `redynamo help` that explains it. An error in a file keeps the form that Redis gives it.
+pub(super) fn wrong_setting(error: &ConfigError, topic: &str) -> String {
+    let what = match &error.origin {
+        Origin::File { .. } | Origin::Stdin { .. } => return error.to_string(),
+        _ if error.statement.is_empty() => return error.why.clone(),
+        Origin::Environment(name) => name,
+        Origin::Flags | Origin::Whole => &error.statement,
+    };
+    format!("'{what}': {} (see 'redynamo help {topic}')", error.why)
+}
+
+/// Refuses a word that is left over before the flags of a subcommand.
+pub(super) fn check_no_stray_word(subcommand: &str, flags: &[String]) -> Result<(), Refusal> {
+    match flags.first().filter(|word| !word.starts_with("--")) {
+        None => Ok(()),
+        Some(word) => Err(Refusal::Other(format!(
+            "'{}' is not expected here: arguments come before flags, and -h HOST -p PORT or -u URL names the node \
+             (see 'redynamo help {subcommand}')",
+            // A URL may hold a password.
+            word.rsplit('@').next().unwrap_or_default()
+        ))),
+    }
+}
+
+/// Refuses `host:port` or a URL in the place of a host. An announced one would be stored, and spread to all members.
+pub(super) fn check_hosts(config: &Config) -> Result<(), Refusal> {
+    let bound = config
+        .bind
+        .iter()
+        .chain(&config.peer_bind)
+        .map(|bind| &bind.host);
+    // An IPv6 address has two colons or more.
+    let is_more = |host: &&String| host.matches(':').count() == 1 || host.contains('/');
+    match bound.chain(&config.announce_ip).find(is_more) {
+        None => Ok(()),
+        Some(host) => Err(Refusal::Other(format!(
+            "'{host}' is not a host: give its name or IP address alone, and the port with --port"
+        ))),
+    }
+}
+
+/// Adds the cure to an error of the first exchange with the node that the user has named.
+pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
+    let tls = error
+        .get_ref()
+        .and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let (kind, cure) = match (tls, error.kind()) {
+        (Some(rustls::Error::InvalidCertificate(_)), _) => (
+            ErrorKind::PermissionDenied,
+            "--cacert must name the authority that signed the node's certificate, and both must be valid now",
+        ),
+        (Some(rustls::Error::AlertReceived(_)), _) => (
+            ErrorKind::PermissionDenied,
+            "say --cert FILE --key FILE, signed by an authority that the node trusts",
+        ),
+        (Some(_), kind) => (kind, "is this its tls-port?"),
+        (None, kind @ (ErrorKind::ConnectionRefused | ErrorKind::NotFound))
+            if entrance.address.contains('/') =>
+        {
+            (kind, "start the node, or give its unixsocket with -s PATH")
+        }
+        (None, kind @ ErrorKind::ConnectionRefused) => {
+            (kind, "start the node, or name another with -h HOST -p PORT")
+        }
+        (
+            None,
+            kind @ (ErrorKind::NotFound
+            | ErrorKind::HostUnreachable
+            | ErrorKind::NetworkUnreachable),
+        ) => (kind, "check the host's name or address"),
+        (None, kind @ (ErrorKind::TimedOut | ErrorKind::InvalidData)) => (
+            kind,
+            "is this its port for clients, and not that for nodes or for HTTP?",
+        ),
+        _ => return error,
+    };
+    Error::new(kind, format!("{error}; {cure}"))
+}

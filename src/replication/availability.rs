@@ -1,0 +1,210 @@
+//! Whether commands would find their quorums now, and how many more nodes may fail.
+//!
+//! This follows from the view and the configured quorums, so a probe sends and writes nothing.
+//! `tests/cluster/states.rs` compares it with what clients get.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Coordinator;
+use super::quorum::Need;
+use super::step::entry::is_weak;
+use crate::base::id::{Db, NodeId, Region};
+use crate::cluster::{ClusterView, DiskRoom, Health};
+use crate::commands::core::session::Quorum;
+
+/// How a region can be read or written, from worst to best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Service {
+    Refused,
+    ByStandIns,
+    ByOwners { may_fail: usize },
+}
+
+/// A part of all keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyShare {
+    /// Not one.
+    No,
+    /// Those of some partitions or databases.
+    Some,
+    /// Every key.
+    All,
+}
+
+impl KeyShare {
+    /// Its name in `INFO`.
+    pub fn word(self) -> &'static str {
+        match self {
+            KeyShare::No => "none",
+            KeyShare::Some => "some",
+            KeyShare::All => "all",
+        }
+    }
+
+    /// Reads what [`KeyShare::word`] wrote.
+    pub fn of_word(word: &str) -> Option<KeyShare> {
+        let all = [KeyShare::No, KeyShare::Some, KeyShare::All];
+        all.into_iter().find(|share| share.word() == word)
+    }
+
+    fn served(regions: &[Service]) -> KeyShare {
+        match regions.iter().filter(|it| **it == Service::Refused).count() {
+            0 => KeyShare::All,
+            count if count < regions.len() => KeyShare::Some,
+            _ => KeyShare::No,
+        }
+    }
+}
+
+/// What the clients of one node get with the configured quorums.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Availability {
+    /// Whether half the partitions of database 0 or more can be read and written. Asking for all would make a load balancer
+    /// turn the loss of some keys into the loss of every key.
+    pub serves: bool,
+    /// The keys that can be read.
+    pub readable: KeyShare,
+    /// The keys that can be written.
+    pub writable: KeyShare,
+    /// Whether some keys are served only because stand-ins replace their owners.
+    pub needs_stand_ins: bool,
+    /// How many more nodes may fail, whichever they are, before a key lacks a quorum of its owners.
+    pub failures_tolerated: usize,
+}
+
+impl Coordinator {
+    /// What this node's clients get now. The view may lag behind the node's `own` health.
+    pub fn availability(&self, own: Health) -> Availability {
+        let view = self.view.load();
+        let (mut reads, mut writes, mut served) = (Vec::new(), Vec::new(), 0);
+        for db in self.distinct_databases(&view) {
+            for partition in view.ring.partitions().iter() {
+                let region = Region { db, partition };
+                let [read, write] =
+                    [true, false].map(|is_read| self.service(&view, own, region, is_read));
+                served += usize::from(db == Db(0) && read.min(write) > Service::Refused);
+                reads.push(read);
+                writes.push(write);
+            }
+        }
+        let all = || reads.iter().chain(&writes);
+        Availability {
+            serves: 2 * served >= usize::from(view.ring.partitions().count()),
+            readable: KeyShare::served(&reads),
+            writable: KeyShare::served(&writes),
+            needs_stand_ins: all().any(|it| *it == Service::ByStandIns),
+            failures_tolerated: match all().min() {
+                Some(Service::ByOwners { may_fail }) => *may_fail,
+                _ => 0,
+            },
+        }
+    }
+
+    /// The first database of each kind that differs in owners or quorums.
+    fn distinct_databases(&self, view: &ClusterView) -> Vec<Db> {
+        let (quorums, mut kinds) = (&self.quorums, BTreeSet::new());
+        let is_new = |db: &Db| {
+            view.ring.dbs_with_own_n().contains(db)
+                || kinds.insert((
+                    quorums.read_of(*db),
+                    quorums.write_of(*db),
+                    quorums.is_strict(*db),
+                ))
+        };
+        (0..self.databases)
+            .map(|db| Db(db as u8))
+            .filter(is_new)
+            .collect()
+    }
+
+    fn service(&self, view: &ClusterView, own: Health, region: Region, is_read: bool) -> Service {
+        let Some(coordinator) = view.coordinator(region.partition) else {
+            return Service::Refused;
+        };
+        let health = |node: NodeId| match view.nodes.get(&node) {
+            // A single node reads what it has, even after its store has failed.
+            _ if node == view.me => Health {
+                votes: own.votes || view.is_alone(),
+                ..own
+            },
+            Some(standing) if standing.live => standing.health,
+            // Commands travel through a third node, but a coordinator needs its own links.
+            Some(standing) if standing.via.is_some() && coordinator != view.me => Health::WELL,
+            _ => Health::default(),
+        };
+        let votes = |node: NodeId| health(node).votes;
+        let stores = |node: NodeId| votes(node) && health(node).room != DiskRoom::Full;
+        let has_room = |node: NodeId| health(node).room == DiskRoom::Enough;
+        let is_fenced = view.has_steps() && !is_weak(self, view, region, Quorum::PLAIN, is_read);
+        // A majority that is in reach is waited for, even if it cannot store a term or an intent.
+        let is_stuck =
+            is_fenced && view.is_majority(region, votes) && !view.is_majority(region, stores);
+        if is_stuck || !is_read && !has_room(coordinator) {
+            return Service::Refused;
+        }
+        let helps = |node: &NodeId| stores(*node) || is_read && votes(*node);
+        let among = |owners: &[NodeId]| {
+            let mut need = if is_read {
+                self.quorums
+                    .read_with(region.db, Quorum::PLAIN, owners.len())
+            } else {
+                self.quorums.write_all(region.db, owners.len())
+            };
+            if need.zones > 1 {
+                let zones = view.zones_of(owners.iter().copied()).len();
+                need.zones = need.zones.min(u8::try_from(zones).unwrap_or(u8::MAX));
+            }
+            let mut of_owners = need;
+            // One of two owners has every committed step, and reads alone.
+            if is_fenced && owners.len() > 2 {
+                of_owners.replicas = need.replicas.max(owners.len() / 2 + 1);
+            }
+            let up = || owners.iter().copied().filter(helps);
+            if let Some(mut may_fail) = spare(view, up(), of_owners) {
+                if !is_read {
+                    may_fail =
+                        may_fail.min(up().filter(|it| has_room(*it)).count().saturating_sub(1));
+                }
+                return Service::ByOwners { may_fail };
+            }
+            let placed = view.ring.preference(region.partition).iter();
+            let anyone: BTreeSet<NodeId> = placed
+                .chain(view.pending_owners(region))
+                .copied()
+                .filter(helps)
+                .collect();
+            if !need.strict
+                && view.has_stand_ins(region)
+                && spare(view, anyone.into_iter(), need).is_some()
+            {
+                Service::ByStandIns
+            } else {
+                Service::Refused
+            }
+        };
+        let (in_force, pending) = (
+            among(view.ring.owners_of(region)),
+            view.pending_owners(region),
+        );
+        if is_read || pending.is_empty() {
+            in_force
+        } else {
+            in_force.min(among(pending))
+        }
+    }
+}
+
+/// How many of `nodes` may fail in the worst order while the rest meet `need`; `None` if they do not meet it now.
+fn spare(view: &ClusterView, nodes: impl Iterator<Item = NodeId>, need: Need) -> Option<usize> {
+    if need.zones <= 1 {
+        return nodes.count().checked_sub(need.replicas);
+    }
+    let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
+    nodes.for_each(|node| *zones.entry(view.zone_of(node)).or_default() += 1);
+    let mut sizes: Vec<usize> = zones.into_values().collect();
+    sizes.sort_unstable();
+    let spare_zones = sizes.len().checked_sub(need.zones.into())?;
+    let fatal: usize = sizes.iter().take(spare_zones + 1).sum();
+    let spare_nodes = sizes.iter().sum::<usize>().checked_sub(need.replicas)?;
+    Some(spare_nodes.min(fatal - 1))
+}

@@ -1,0 +1,84 @@
+//! The first line of `status` and `doctor`: whether keys can be read and written, and how many more nodes may fail.
+
+use super::{Own, Survey};
+use crate::replication::availability::{Availability, KeyShare};
+
+impl Own {
+    /// What the node's clients get. A node of 0.2.0 does not say.
+    pub fn availability(&self) -> Option<Availability> {
+        Some(Availability {
+            serves: self.text("not_serving").is_empty(),
+            readable: KeyShare::of_word(self.text("keys_readable"))?,
+            writable: KeyShare::of_word(self.text("keys_writable"))?,
+            needs_stand_ins: self.is("stand_ins_needed"),
+            failures_tolerated: self.number("failures_tolerated") as usize,
+        })
+    }
+}
+
+impl Survey {
+    /// What clients get at the nodes that serve most keys, by the most cautious of them, and how many nodes serve fewer.
+    pub fn availability(&self) -> Option<(Availability, usize)> {
+        let all = || self.answered().filter_map(|(_, own)| own.availability());
+        let keys = |it: &Availability| (it.writable, it.readable);
+        let most = all().map(|it| keys(&it)).max()?;
+        let best = all().filter(|it| keys(it) == most);
+        let cautious = best.min_by_key(|it| (it.failures_tolerated, !it.needs_stand_ins))?;
+        Some((cautious, all().filter(|it| keys(it) < most).count()))
+    }
+
+    pub(super) fn attendance(&self) -> String {
+        let name = self
+            .answered()
+            .next()
+            .map_or("?", |(_, own)| own.text("cluster_name"));
+        let (answered, nodes) = (self.answered().count(), self.nodes.len());
+        format!("{name}: {answered} of {nodes} nodes answer")
+    }
+
+    /// The first line.
+    pub fn verdict(&self) -> String {
+        let begin = self.attendance();
+        let Some((available, worse)) = self.availability() else {
+            return format!("{begin}, too old to say whether keys can be read and written");
+        };
+        let except = match worse {
+            0 => String::new(),
+            _ => format!(" (but not at {})", count_of_nodes(worse)),
+        };
+        let may_fail = count_of_nodes(available.failures_tolerated);
+        format!(
+            "{begin}, {}{except}, {may_fail} may fail",
+            served_keys(available)
+        )
+    }
+}
+
+/// Which keys can be read and written.
+pub(super) fn served_keys(available: Availability) -> String {
+    let keys = |share| match share {
+        KeyShare::No => "NO keys",
+        KeyShare::Some => "ONLY SOME keys",
+        KeyShare::All => "all keys",
+    };
+    match (available.readable, available.writable) {
+        (KeyShare::No, KeyShare::No) => "NO keys can be read or written".to_owned(),
+        (KeyShare::All, KeyShare::All) if available.needs_stand_ins => {
+            "all keys can be written, but reads MAY MISS earlier writes".to_owned()
+        }
+        (read, written) if read == written => format!("{} can be read and written", keys(read)),
+        (read, written) => format!(
+            "{} can be read, {} can be written",
+            keys(read),
+            keys(written)
+        ),
+    }
+}
+
+fn count_of_nodes(count: usize) -> String {
+    match count {
+        0 => "no node".to_owned(),
+        1 => "1 node".to_owned(),
+        _ => format!("{count} nodes"),
+    }
+}

@@ -1,0 +1,182 @@
+//! Whether commands succeed at this node (`/ready`), whether the next node may be stopped (`redynamo wait`), and why not.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use super::Server;
+use crate::base::id::NodeId;
+use crate::cluster::view::Standing;
+use crate::cluster::{DiskRoom, Subject};
+use crate::node::Node;
+use crate::replication::availability::Availability;
+
+/// What keeps this node from meeting others, in the words of its log.
+#[derive(Default)]
+pub struct LinkFailures {
+    joining: Mutex<Option<String>>,
+    refusals: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl LinkFailures {
+    /// Records why this node has no cluster yet; `None` once it has one.
+    pub fn set_joining(&self, why: Option<&str>) {
+        *self.joining.lock() = why.map(one_line);
+    }
+
+    /// Records why the latest handshake with a member was refused, or that it was not.
+    pub fn set_refusal(&self, member: NodeId, why: Option<&str>) {
+        match why {
+            Some(why) => self.refusals.lock().insert(member, one_line(why)),
+            None => self.refusals.lock().remove(&member),
+        };
+    }
+
+    pub(super) fn joining(&self) -> Option<Unready> {
+        self.joining.lock().clone().map(Unready::Joining)
+    }
+}
+
+/// The text may come from a peer, and becomes a line of `INFO` or an error reply.
+fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
+}
+
+/// Why a node does not serve, or the next one should not be stopped yet.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "each text says what its variant means")]
+pub enum Unready {
+    #[error("it reads its data, or looks for the other nodes")]
+    Starting,
+    #[error("it has not joined a cluster yet: {0}")]
+    Joining(String),
+    #[error("it is stopping")]
+    Stopping,
+    #[error("it takes no writes: {0}")]
+    Store(String),
+    #[error("it has no quorum: {0}")]
+    NoQuorum(String),
+    #[error("it has not yet caught up with the other nodes")]
+    CatchingUp,
+    #[error("no other node may stop while {0}")]
+    OtherNodes(String),
+    #[error("no other node may stop until the layout has changed: see 'redynamo transfers'")]
+    LayoutChange,
+}
+
+impl Server {
+    /// Whether commands succeed at this node. That needs neither its own data nor its disk, if it can forward them.
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn health(&self) -> Result<(), Unready> {
+        let node = self.node();
+        self.check_serving(&node, node.coordinator.availability(node.health()))
+    }
+
+    fn check_serving(&self, node: &Node, available: Availability) -> Result<(), Unready> {
+        if self.is_starting() {
+            return Err(self.link_failures.joining().unwrap_or(Unready::Starting));
+        }
+        if node.has_resigned() {
+            return Err(Unready::Stopping);
+        }
+        if available.serves {
+            return Ok(());
+        }
+        check_store(node)?;
+        let ailing = self.ailing(node, |_| true);
+        Err(Unready::NoQuorum(ailing.unwrap_or_else(|| {
+            "removed nodes still own partitions".to_owned()
+        })))
+    }
+
+    /// Whether a restart of this node is over. It waits for other nodes only if none may fail, and never for one that is down.
+    fn check_restarted(&self, node: &Node, available: Availability) -> Result<(), Unready> {
+        self.check_serving(node, available)?;
+        check_store(node)?;
+        if !node.catch_up.is_done() {
+            return Err(Unready::CatchingUp);
+        }
+        if available.failures_tolerated > 0 {
+            return Ok(());
+        }
+        if let Some(ailing) = self.ailing(node, |standing| standing.live) {
+            return Err(Unready::OtherNodes(ailing));
+        }
+        let (members, view) = (node.membership(), node.coordinator.view.load());
+        let is_about_to_join = !node.options().joins_staged
+            && members.place_of(node.me).is_none()
+            && members.staged().contains(&Subject::Member(node.me));
+        let can_change = view.nodes.values().all(|standing| standing.live);
+        if can_change && (is_about_to_join || view.epoch.is_changing()) {
+            return Err(Unready::LayoutChange);
+        }
+        Ok(())
+    }
+
+    /// What keeps the `chosen` members out of quorums, if anything does.
+    fn ailing(&self, node: &Node, chosen: fn(&Standing) -> bool) -> Option<String> {
+        let refusals = self.link_failures.refusals.lock();
+        let describe = |Standing {
+                            member,
+                            live,
+                            health,
+                            ..
+                        }: &Standing| {
+            let name = &member.name;
+            match refusals.get(&member.id) {
+                Some(why) if !live => Some(format!("the link to {name} is refused ({why})")),
+                None if !live => Some(format!("{name} is out of reach")),
+                _ if health.room != DiskRoom::Enough => Some(format!("{name} takes no writes")),
+                _ => (!health.votes).then(|| format!("{name} recovers its data")),
+            }
+        };
+        let view = node.coordinator.view.load();
+        let mut all: Vec<String> = view
+            .nodes
+            .values()
+            .filter(|it| chosen(it))
+            .filter_map(describe)
+            .collect();
+        all.sort();
+        (!all.is_empty()).then(|| one_line(&all.join(", ")))
+    }
+
+    /// The lines of `INFO` by which the command line learns all this.
+    pub(super) fn readiness_facts(&self) -> Vec<(&'static str, String)> {
+        let node = self.node();
+        let available = node.coordinator.availability(node.health());
+        let why = |checked: Result<(), Unready>| {
+            checked.err().map(|why| why.to_string()).unwrap_or_default()
+        };
+        let mut facts = vec![
+            ("not_serving", why(self.check_serving(&node, available))),
+            (
+                "restart_pending",
+                why(self.check_restarted(&node, available)),
+            ),
+        ];
+        if !self.is_starting() {
+            facts.extend([
+                ("caught_up", u8::from(node.catch_up.is_done()).to_string()),
+                ("keys_readable", available.readable.word().to_owned()),
+                ("keys_writable", available.writable.word().to_owned()),
+                (
+                    "stand_ins_needed",
+                    u8::from(available.needs_stand_ins).to_string(),
+                ),
+                (
+                    "failures_tolerated",
+                    available.failures_tolerated.to_string(),
+                ),
+            ]);
+        }
+        facts
+    }
+}
+
+fn check_store(node: &Node) -> Result<(), Unready> {
+    let checked = node.replica().intake().check_healthy();
+    checked.map_err(|fault| Unready::Store(fault.to_string()))
+}

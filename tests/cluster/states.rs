@@ -1,0 +1,437 @@
+//! Clusters in the states that the runbooks name: `/ready`, `wait`, `status` and `doctor` say what clients really get.
+//!
+//! Two states cannot be held from outside, and are left to the unit tests of `doctor`: RedynamoSyncMissedRows takes a fault of
+//! the program, and RedynamoCompactionBacklog either passes or stalls the node.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::thread::{scope, sleep};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+
+use super::certificates::Certificates;
+use super::damage::{files, flip, tool};
+use super::process::{Cluster, Node, TIMEOUT, eventually, signal};
+use super::wire::{Value, request};
+
+const PARTITIONS: usize = 8;
+const SMALL: [&str; 2] = ["--partitions", "8"];
+
+const ONE_MAY_FAIL: &str = "all keys can be read and written, 1 node may fail";
+const NONE_MAY_FAIL: &str = "all keys can be read and written, no node may fail";
+const DOWN: &str = "NO keys can be read or written";
+
+fn cluster(count: usize, words: &[&str]) -> Cluster {
+    let cluster = Cluster::of(count, &[&SMALL[..], words].concat());
+    order(&cluster.nodes[0], "transfers");
+    cluster
+}
+
+fn order(node: &Node, line: &str) -> String {
+    let (is_done, said) = tool(node, &line.split(' ').collect::<Vec<_>>());
+    assert!(is_done, "{line}: {said}");
+    said
+}
+
+fn ok(node: &Node, line: &str) {
+    assert_eq!(node.wire().say(line), Value::from("OK"), "{line}");
+}
+
+/// One key of each partition.
+fn keys(node: &Node) -> Vec<String> {
+    let names = || (0..64).map(|n| format!("k{n}"));
+    let asked: Vec<_> = names()
+        .map(|key| request(&["CLUSTER", "KEYSLOT", &key]))
+        .collect();
+    let slots = node.wire().pipeline(&asked);
+    let partitions = slots
+        .iter()
+        .map(|slot| slot.int() as usize * PARTITIONS / 16_384);
+    let keys: BTreeMap<_, _> = partitions.zip(names()).collect();
+    assert_eq!(keys.len(), PARTITIONS);
+    keys.into_values().collect()
+}
+
+/// In how many partitions a command succeeds. A refusal may take seconds, so all are tried at once.
+fn successes(node: &Node, command: &str) -> usize {
+    let succeeds = |key: String| !node.wire().say(&command.replace("KEY", &key)).is_error();
+    scope(|threads| {
+        let tries: Vec<_> = keys(node)
+            .into_iter()
+            .map(|key| threads.spawn(move || succeeds(key)))
+            .collect();
+        tries
+            .into_iter()
+            .map(|it| usize::from(it.join().unwrap()))
+            .sum()
+    })
+}
+
+/// What is wrong with a node's statements, if anything is.
+fn untruth(node: &Node, verdict: &str, findings: &[&str]) -> Option<String> {
+    for subcommand in ["status", "doctor"] {
+        let (is_well, said) = tool(node, &[subcommand]);
+        let is_right = said
+            .lines()
+            .next()
+            .is_some_and(|first| first.contains(verdict))
+            && findings.iter().all(|finding| said.contains(finding))
+            && is_well != said.contains("\nBAD ");
+        if !is_right {
+            return Some(said);
+        }
+    }
+    let (info, ready) = (node.wire().say("INFO redynamo").text(), node.page("/ready"));
+    let (written, read) = (successes(node, "SET KEY v"), successes(node, "GET KEY"));
+    let share = |count| match count {
+        0 => "none",
+        PARTITIONS => "all",
+        _ => "some",
+    };
+    let serves = 2 * written.min(read) >= PARTITIONS;
+    let is_right = info.contains(&format!(
+        "keys_readable:{}\r\nkeys_writable:{}",
+        share(read),
+        share(written)
+    )) && ready.starts_with("HTTP/1.1 200") == serves
+        && (serves || !tool(node, &["wait", "0"]).0);
+    (!is_right).then(|| format!("{read} read, {written} written\n{ready}\n{info}"))
+}
+
+/// Waits until each node has noticed a state, and what it says is what its clients get.
+#[track_caller]
+fn check(nodes: &[Node], verdict: &str, findings: &[&str]) {
+    for node in nodes {
+        let began = Instant::now();
+        while let Some(said) = untruth(node, verdict, findings) {
+            assert!(
+                began.elapsed() < TIMEOUT,
+                "{}: '{verdict}' with {findings:?} is due:\n{said}",
+                node.name
+            );
+            sleep(Duration::from_millis(200));
+        }
+    }
+}
+
+#[test]
+fn no_runbook_is_forgotten() {
+    let tests = include_str!("states.rs");
+    for page in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/runbooks")).unwrap() {
+        let path = page.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        assert!(tests.contains(name), "{name}");
+    }
+}
+
+#[test]
+fn nodes_die_and_return() {
+    let nodes = &mut cluster(3, &[]).nodes;
+    check(nodes, ONE_MAY_FAIL, &[]);
+    nodes[2].kill();
+    check(&nodes[..2], NONE_MAY_FAIL, &["RedynamoNodeDown"]);
+    nodes[1].terminate();
+    // RedynamoWritesFailing
+    check(
+        &nodes[..1],
+        DOWN,
+        &["RedynamoQuorumAtRisk", "node-2 is out of reach"],
+    );
+    assert!(!tool(&nodes[0], &["doctor"]).1.contains("ok    all "));
+    assert!(order(nodes[1].start(), "wait").contains("only 2 of 3 nodes are up"));
+    check(&nodes[..2], NONE_MAY_FAIL, &[]);
+
+    // After a full stop one node is too few, and two are enough.
+    nodes[..2].iter_mut().for_each(Node::kill);
+    nodes[2].serve();
+    check(&nodes[2..], DOWN, &[]);
+    nodes[1].serve();
+    check(&nodes[1..], NONE_MAY_FAIL, &[]);
+    order(&nodes[2], "wait");
+}
+
+#[test]
+fn the_next_node_may_be_stopped_once_wait_returns() {
+    let nodes = &mut cluster(2, &[]).nodes;
+    check(nodes, NONE_MAY_FAIL, &["3 copies are wanted"]);
+    let seed = format!("127.0.0.1:{}", nodes[1].peer_port);
+    let mut third = Node::new(nodes[0].dir.parent().unwrap(), "node-3", &["--join", &seed]);
+    order(third.start(), "wait");
+    nodes[0].terminate();
+    eventually("the other two serve", || {
+        successes(&third, "SET KEY v") == PARTITIONS
+    });
+}
+
+#[test]
+fn disks_fill_up() {
+    const FULL: &str = "CONFIG SET disk-free-min 900000gb";
+    let nodes = &cluster(3, &[]).nodes;
+    ok(&nodes[0], FULL);
+    check(
+        nodes,
+        NONE_MAY_FAIL,
+        &["RedynamoStoreFailed", "RedynamoDiskNearlyFull"],
+    );
+    let (may_go_on, said) = tool(&nodes[2], &["wait", "0"]);
+    assert!(
+        !may_go_on && said.contains("node-1 takes no writes"),
+        "{said}"
+    );
+    ok(&nodes[1], FULL);
+    eventually("the third node knows", || {
+        nodes[2].page("/ready").contains("node-2 takes no writes")
+    });
+    assert_eq!(successes(&nodes[2], "SET KEY v"), 0);
+
+    let single = &cluster(1, &[]).nodes;
+    ok(&single[0], FULL);
+    check(single, "all keys can be read, NO keys can be written", &[]);
+}
+
+#[test]
+fn stand_ins_help_only_sloppy_quorums() {
+    let nodes = &mut cluster(4, &[]).nodes;
+    check(&nodes[..1], ONE_MAY_FAIL, &[]);
+    nodes[2..].iter_mut().for_each(Node::kill);
+    let left = &nodes[..2];
+    // RedynamoHintsPilingUp
+    check(left, "all keys can be written, but reads MAY MISS", &[]);
+    assert!(
+        left.iter()
+            .any(|node| node.wire().say("DYNAMO.HINTS").field("count").int() > 0)
+    );
+    left.iter()
+        .for_each(|node| ok(node, "CONFIG SET strict-databases all"));
+    check(left, "ONLY SOME keys can be read and written", &[]);
+}
+
+#[test]
+fn a_single_node_serves_with_what_ails_it() {
+    let certificates = Certificates::new();
+    certificates.authority.issue("node", 20).unwrap();
+    let nodes = [certificates.node(&SMALL).0];
+    let (node, mut wire) = (&nodes[0], nodes[0].wire());
+    eventually("status counts the copies", || {
+        tool(node, &["status"]).1.contains(" 1 copy of each")
+    });
+    fs::write(node.dir.join("backups"), "in the way").unwrap();
+    wire.say("DYNAMO.BACKUP nightly");
+
+    let puts: Vec<_> = (0..300)
+        .map(|n| request(&["DYNAMO.PUT", &format!("s{}", n / 2), "-", &n.to_string()]))
+        .collect();
+    wire.pipeline(&puts);
+
+    wire.call(&["SET", "blob", &"b".repeat(4_300_000)]);
+    flip(&files(&node.dir.join("blobs"))[0], 2_000_000);
+    ok(node, "DYNAMO.SCRUB NOW");
+
+    let _idle: Vec<_> = (0..200).map(|_| node.wire()).collect();
+    // Connections are accepted in order.
+    node.wire().say("PING");
+    let most = Some(node.figure("process_open_fds") + 40);
+    prlimit(
+        Pid::from_raw(node.pid().cast_signed()),
+        Resource::Nofile,
+        Rlimit {
+            current: most,
+            maximum: most,
+        },
+    )
+    .unwrap();
+    let findings = [
+        "only one copy",
+        "RedynamoCertificateExpiring",
+        "RedynamoBackupFailed",
+        "RedynamoTooManySiblings",
+        "RedynamoDataDamaged",
+        "RedynamoFileDescriptors",
+    ];
+    check(&nodes, NONE_MAY_FAIL, &findings);
+}
+
+#[test]
+fn a_missing_right_is_named() {
+    let nodes = &cluster(1, &["--user", "watcher on >hush +dynamo.nodes"]).nodes;
+    let doctor = || {
+        tool(
+            &nodes[0],
+            &["doctor", "--user", "watcher", "--pass", "hush"],
+        )
+    };
+    let (is_well, said) = doctor();
+    assert!(
+        !is_well && said.lines().count() == 1 && said.contains("'info' command; grant"),
+        "{said}"
+    );
+    ok(&nodes[0], "ACL SETUSER watcher +info");
+    let (_, said) = doctor();
+    assert!(
+        said.contains(NONE_MAY_FAIL) && said.contains("+config|get"),
+        "{said}"
+    );
+}
+
+#[test]
+fn every_order_is_done_at_every_node_when_it_returns() {
+    let nodes = &cluster(3, &[]).nodes;
+    successes(&nodes[0], "SET KEY v");
+    let mut wires: Vec<_> = nodes.iter().map(Node::wire).collect();
+    for line in [
+        "sync now",
+        "layout stage weight node-2 2",
+        "layout revert",
+        "layout stage drain node-3",
+        "layout COMMIT",
+        "join node-3 weight 1 --yes",
+        "replicas 2 --yes",
+        "zone node-2 b --yes",
+    ] {
+        order(&nodes[0], line);
+        assert_eq!(wires[0].say("DYNAMO.SYNC").field("wanted").int(), 0);
+        for wire in &mut wires {
+            let layout = wire.say("DYNAMO.LAYOUT");
+            assert_eq!(*layout.field("change"), Value::Nil, "{line}");
+            assert_eq!(
+                layout.field("staged").items().len(),
+                usize::from(line.contains("stage")),
+                "{line}"
+            );
+        }
+    }
+}
+
+mod long {
+    use super::super::disk_faults::{Injection, SYNCS};
+    use super::*;
+
+    #[test]
+    #[ignore = "long: waits for timeouts"]
+    fn a_node_hangs() {
+        let nodes = &cluster(3, &[]).nodes;
+        signal(nodes[0].pid(), "STOP");
+        check(
+            &nodes[1..],
+            NONE_MAY_FAIL,
+            &["is silent", "RedynamoNodeSilent"],
+        );
+        let (is_done, said) = tool(&nodes[1], &["sync", "now"]);
+        assert!(
+            !is_done && said.contains("8 copies are not compared"),
+            "{said}"
+        );
+        signal(nodes[0].pid(), "CONT");
+        check(nodes, ONE_MAY_FAIL, &[]);
+    }
+
+    #[test]
+    #[ignore = "long: four clusters"]
+    fn other_quorums_tolerate_as_many_failures_as_is_said() {
+        let read_only = "all keys can be read, NO keys can be written";
+        for (words, verdicts) in [
+            (
+                "--read-quorum 1 --write-quorum 1",
+                ["2 nodes may fail", ONE_MAY_FAIL, NONE_MAY_FAIL],
+            ),
+            (
+                "--read-quorum 1 --write-quorum 2",
+                [ONE_MAY_FAIL, NONE_MAY_FAIL, read_only],
+            ),
+            (
+                "--read-quorum 1 --write-quorum 3",
+                [NONE_MAY_FAIL, read_only, DOWN],
+            ),
+            ("--write-zones 2", [NONE_MAY_FAIL, read_only, DOWN]),
+        ] {
+            let nodes = &mut cluster(3, &words.split(' ').collect::<Vec<_>>()).nodes;
+            order(&nodes[0], "zone node-3 b --yes");
+            for verdict in verdicts {
+                check(nodes, verdict, &[]);
+                nodes.pop();
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "long: needs libfaketime too"]
+    fn a_clock_is_off() {
+        let nodes = &mut cluster(3, &[]).nodes;
+        let variables = [
+            ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
+            ("FAKETIME", "+60"),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ];
+        nodes[2].terminate();
+        nodes[2]
+            .variables
+            .extend(variables.map(|(name, value)| (name.into(), value.into())));
+        nodes[2].serve();
+        check(nodes, ONE_MAY_FAIL, &["RedynamoClockSkew"]);
+    }
+
+    #[test]
+    #[ignore = "long: waits for two scheduled times"]
+    fn backups_are_missed() {
+        let nodes = &cluster(1, &[]).nodes;
+        fs::write(nodes[0].dir.join("backups"), "in the way").unwrap();
+        nodes[0]
+            .wire()
+            .call(&["CONFIG", "SET", "backup-schedule", "* * * * *"]);
+        sleep(Duration::from_secs(90));
+        check(nodes, NONE_MAY_FAIL, &["RedynamoBackupTooOld"]);
+    }
+
+    #[test]
+    #[ignore = "long: each sync takes over a second; needs strace"]
+    fn a_disk_is_slow() {
+        let nodes = &cluster(1, &[]).nodes;
+        // RedynamoSyncToDiskSlow
+        let _slow = Injection::into(nodes[0].pid(), SYNCS, "delay_enter=1200000", &[]);
+        check(nodes, NONE_MAY_FAIL, &[]);
+        // RedynamoSlow
+        ok(&nodes[0], "CONFIG SET appendfsync always");
+        check(nodes, NONE_MAY_FAIL, &[]);
+    }
+
+    #[test]
+    #[ignore = "long: many restarts"]
+    fn a_member_is_cut_off_and_then_loses_its_directory() {
+        let nodes = &mut cluster(3, &["--sync-interval-ms", "1000"]).nodes;
+        nodes[2].terminate();
+        nodes[2]
+            .words
+            .extend(["--cluster-secret".into(), "other".into()]);
+        nodes[2].serve();
+        ok(&nodes[0], "DYNAMO.WEIGHT node-1 2");
+        let verdict = "all keys can be read and written (but not at 1 node), no node may fail";
+        let findings = [
+            "RedynamoNetworkCut",
+            "RedynamoSyncStalled",
+            "RedynamoLayoutDisagreement",
+            "'cluster-secret'",
+        ];
+        check(nodes, verdict, &findings);
+
+        nodes[2].kill();
+        fs::remove_dir_all(&nodes[2].dir).unwrap();
+        nodes[2].start().wait_until_it_says("Not joined yet");
+        check(
+            &nodes[..1],
+            NONE_MAY_FAIL,
+            &["node-3 is starting", "'cluster-secret'"],
+        );
+        assert!(!tool(&nodes[0], &["doctor"]).1.contains("start it again"));
+
+        // Without its data, it makes no quorum with one other node.
+        nodes[1..].iter_mut().for_each(Node::kill);
+        nodes[2]
+            .words
+            .extend(["--cluster-secret".into(), String::new()]);
+        nodes[2].serve();
+        check(&nodes[2..], DOWN, &["node-3 recovers its data"]);
+        nodes[1].serve();
+        check(nodes, ONE_MAY_FAIL, &[]);
+    }
+}
