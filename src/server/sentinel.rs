@@ -1,6 +1,6 @@
 //! Which node Sentinel clients are sent to, and the events that tell them of another one.
 //!
-//! Any node would do, so there is no election. Each node names the live one that is first owner of most partitions, which saves
+//! Any node would do, so there is no election. Each node names the live one that coordinates most partitions, which saves
 //! most hops. Nodes with the same view name the same one, and the failure of a third node does not change it.
 
 use std::cmp::Reverse;
@@ -66,7 +66,8 @@ impl Server {
                     health.ready,
                     health.votes,
                     view.led_by(member.id),
-                    Reverse(member.id),
+                    // Where one node coordinates everything, the next by name takes over from it.
+                    Reverse(member.name.clone()),
                 )
             })?;
         self.node()
