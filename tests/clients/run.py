@@ -31,7 +31,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 PASSWORD = "correct horse"
 # They start nodes of their own.
-BY_THEMSELVES = ["contention", "ordinary", "readme", "restarts", "sentinel", "tls"]
+BY_THEMSELVES = ["contention", "haproxy", "ordinary", "readme", "restarts", "sentinel", "sentinel-queues", "tls"]
 # What is about nodes that die while others go on.
 ON_THREE = ["redis-py-cluster", "ioredis-cluster", "iovalkey-cluster", "node-redis-cluster", "applications", "bullmq"]
 # Longer than any script takes on a busy machine.
@@ -83,10 +83,12 @@ def all_suites():
         "redis-rb": ["ruby", "redis_rb.rb"],
         "redis-cli": [sys.executable, "redis_cli.py"],
         "redis-benchmark": [sys.executable, "redis_benchmark.py"],
+        "haproxy": [sys.executable, "haproxy.py"],
         "ordinary": [sys.executable, "ordinary.py"],
         "readme": [sys.executable, "readme.py"],
         "restarts": [python, "restarts.py"],
-        "sentinel": [python, "sentinel.py", node],
+        "sentinel": [python, "sentinel.py", node, "libraries"],
+        "sentinel-queues": [python, "sentinel.py", node, "queues"],
         "tls": [python, "tls.py", node],
     }
     return suites
@@ -94,6 +96,7 @@ def all_suites():
 
 def install(suites):
     """Installs the libraries that are not there yet, in the versions that this directory names."""
+    suites = [name.removesuffix("-queues") for name in suites]
     if any("py" in name.split("-") or name in ("applications", "contention", "restarts", "sentinel", "tls") for name in suites):
         install_python()
     need_node = {"ioredis", "iovalkey", "node-redis", "bullmq", "contention", "sentinel", "tls"}

@@ -1,30 +1,39 @@
-// Applications for sentinel.py: `node sentinel.mjs LIBRARY PORT...`.
+// Applications for sentinel.py: `node sentinel.mjs LIBRARY`.
 
+import { readFileSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { library, until } from './checks.mjs'
 
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]()
-const [name, password] = ['mymaster', process.env.DATA_PASSWORD || undefined]
-const sentinels = process.argv.slice(3).map((port) => ({ host: '127.0.0.1', port: Number(port) }))
+const { DATA_PASSWORD: password, SENTINEL_PASSWORD: sentinelPassword, AUTHORITY, SENTINELS } = process.env
+const [name, tls] = ['mymaster', AUTHORITY && { ca: readFileSync(AUTHORITY) }]
+const sentinels = SENTINELS.split(' ').map((port) => ({ host: '127.0.0.1', port: Number(port) }))
+const options = { name, sentinels, password, sentinelPassword, tls, sentinelTLS: tls, enableTLSForSentinelMode: !!tls }
 const quiet = (thing) => thing.on('error', () => {})
 
 /** Each gives a client, and the work to do with it. */
 const applications = {
   async ioredis() {
-    const client = quiet(new (library('ioredis').Redis)({ name, sentinels, password }))
+    const client = quiet(new (library('ioredis').Redis)(options))
     return [client, (line) => client.set('ioredis', line)]
   },
   async 'node-redis'() {
-    const client = quiet(library('redis').createSentinel({ name, sentinelRootNodes: sentinels, nodeClientOptions: { password } }))
+    const socket = tls && { tls: true, ...tls }
+    const client = quiet(library('redis').createSentinel({
+      name,
+      sentinelRootNodes: sentinels,
+      nodeClientOptions: { password, socket },
+      sentinelClientOptions: { password: sentinelPassword, socket },
+    }))
     await client.connect()
     return [client, (line) => client.set('node-redis', line)]
   },
   async bullmq() {
     const { Queue, Worker } = library('bullmq')
-    const connection = quiet(new (library('ioredis').Redis)({ name, sentinels, password, maxRetriesPerRequest: null }))
-    const [queue, done] = [quiet(new Queue('{jobs}', { connection })), new Set()]
-    quiet(new Worker('{jobs}', async (job) => void done.add(job.id), { connection }))
+    const connection = quiet(new (library('ioredis').Redis)({ ...options, maxRetriesPerRequest: null }))
+    const [queue, done] = [quiet(new Queue('jobs', { connection })), new Set()]
+    quiet(new Worker('jobs', async (job) => void done.add(job.id), { connection }))
     return [connection, (line) => queue.add(line, {}).then((job) => until(() => done.has(job.id)))]
   },
 }

@@ -1,92 +1,121 @@
-"""Sentinel clients follow while the node that they use is killed: `sentinel.py NODE BINARY`.
+"""Sentinel clients follow while the node that they use is killed: `sentinel.py NODE libraries|queues BINARY`.
 
-Each application runs in a process of its own. For a line on its standard input it does some work, and prints the port of the
-node that it has used.
+Job queues are slow to start, so `libraries` runs them only in the usual set-up, and `queues` in the other two.
+Each application runs in a process of its own, and finds ports and passwords in its environment. For a line on its standard input
+it does some work, and prints the port of the node that it has used. A job that was accepted is not sent again.
 """
 
+import concurrent.futures
 import contextlib
 import os
+import pathlib
 import select
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Callable
+from typing import Any
 
+import certificates
+import checks
 import nodes
 import redis
-from checks import check
-from redis.sentinel import Sentinel
+
+NODE, GROUP, BINARY = sys.argv[1:]
+LIBRARIES = {
+    "redis-py": [sys.executable, "sentinel_python.py", "redis-py"],
+    "ioredis": [NODE, "sentinel.mjs", "ioredis"],
+    "node-redis": [NODE, "sentinel.mjs", "node-redis"],
+    "redis-rb": ["ruby", "sentinel.rb"],
+}
+QUEUES = {
+    "celery": [sys.executable, "sentinel_python.py", "celery"],
+    "bullmq": [NODE, "sentinel.mjs", "bullmq"],
+    "sidekiq": ["sidekiq", "--require", "./sentinel_sidekiq.rb", "--concurrency", "2", "--environment", "production"],
+}
+GROUPS = {"libraries": LIBRARIES, "queues": QUEUES}
+PRINTING = threading.Lock()
 
 
-def redis_py(ports):
-    sentinel = Sentinel([("127.0.0.1", int(port)) for port in ports])
-    client = sentinel.master_for("mymaster", password=os.environ["DATA_PASSWORD"] or None)
-    for line in sys.stdin:
-        while True:
-            with contextlib.suppress(redis.RedisError):
-                client.set("redis-py", line)
-                print(client.info("server")["tcp_port"], flush=True)
-                break
-            time.sleep(0.05)
+def check(name: str, function: Callable[..., None], *args: Any) -> None:
+    with PRINTING:
+        checks.check(name, function, *args)
 
 
-def works_on(application, ports):
-    """Has the application work once, and checks that it has used one of these nodes."""
-    application.stdin.write(b"work\n")
-    assert select.select([application.stdout], [], [], nodes.PATIENCE)[0], "it does not get through"
-    assert int(application.stdout.readline()) in ports
-
-
-def master(port):
+def until(holds: Callable[[], bool]) -> None:
     deadline = time.monotonic() + nodes.PATIENCE
-    while (reply := nodes.ask(port, "SENTINEL get-master-addr-by-name mymaster")).startswith(b"-"):
-        assert time.monotonic() < deadline, reply
-        time.sleep(0.01)
-    return int(reply.split()[4])
+    while time.monotonic() < deadline:
+        with contextlib.suppress(redis.BusyLoadingError):
+            if holds():
+                return
+        time.sleep(0.02)
+    raise TimeoutError
 
 
-def fail_over(stack, node_program, binary, password):
-    """With a password the clients ask `sentinel-port`, without one the plain port."""
-    directory, base = stack.enter_context(tempfile.TemporaryDirectory()), nodes.free_base(6)
-    title, offset = ("sentinel-port", 3) if password else ("plain port", 0)
-    cluster = {}
-    for port in range(base, base + 3):
-        words = [binary, "--port", port, "--dir", f"{directory}/{port}", "--node-name", port, "--sentinel-port", port + 3,
-                 "--join", f"127.0.0.1:{base + 10000}", "--requirepass", password]
-        words += [] if password else ["--sentinel-master-name", "mymaster"]
-        cluster[port] = nodes.Node(list(map(str, words)), port, f"{directory}/log")
-        stack.callback(cluster[port].kill)
-    commands = {"redis-py": [sys.executable, __file__, "redis-py"], "redis-rb": ["ruby", "sentinel.rb"]}
-    commands |= {name: [node_program, "sentinel.mjs", name] for name in ("ioredis", "node-redis", "bullmq")}
-    applications = {}
-    for name, command in commands.items():
-        applications[name] = stack.enter_context(subprocess.Popen(
-            [*command, *(str(port + offset) for port in cluster)],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, env={**os.environ, "DATA_PASSWORD": password},
-        ))
-        stack.callback(applications[name].kill)
-        check(f"{name} finds a node, {title}", works_on, applications[name], cluster)
-    # Each node dies once, whichever one a client has stayed with.
-    for victim, node in cluster.items():
-        for port in cluster:
-            wait = [binary, "wait", "--port", str(port), "--requirepass", password]
-            subprocess.run(wait, check=True, capture_output=True)
-        others = cluster.keys() - {victim}
-        was_master, began = master(victim + offset) == victim, time.monotonic()
-        node.kill()
-        while any(master(port + offset) == victim for port in others):
-            assert time.monotonic() < began + nodes.PATIENCE
-            time.sleep(0.01)
-        if was_master:
-            print(f"another master after {time.monotonic() - began:.2f} s")
-        for name, application in applications.items():
-            check(f"{name} goes on without node {victim - base}, {title}", works_on, application, others)
-        node.start()
+def has_used(application: subprocess.Popen, ports: set[int], log: pathlib.Path) -> None:
+    line = select.select([application.stdout], [], [], nodes.PATIENCE)[0] and application.stdout.readline()
+    assert line, f"it does not get through: {log.read_text()[-1000:]}"
+    assert int(line) in ports
 
 
-if sys.argv[1] == "redis-py":
-    redis_py(sys.argv[2:])
-else:
-    for secret in ("", "correct horse"):
-        with contextlib.ExitStack() as running:
-            fail_over(running, sys.argv[1], sys.argv[2], secret)
+def name_the_coordinator(clients: list[redis.Redis]) -> bool:
+    """Whether all these nodes name the one that saves a hop."""
+    named = {":".join(client.execute_command("sentinel", "get-master-addr-by-name", "any")) for client in clients}
+    owners = clients[0].execute_command("DYNAMO.WHERE", "key")["nodes"]
+    return named == {owner["address"] for owner in owners if owner["coordinator"]}
+
+
+def fail_over(title: str, base: int, variables: dict[str, str], commands: dict[str, list[str]]) -> None:
+    """Nodes have three ports each: `port`, `sentinel-port` 3 further, and `tls-port` 6 further."""
+    with contextlib.ExitStack() as stack:
+        directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        password, cluster, clients = variables.get("DATA_PASSWORD", ""), {}, {}
+        for port in range(base, base + 3):
+            words = [BINARY, "--port", port, "--dir", directory / str(port), "--node-name", port, "--sentinel-port", port + 3,
+                     "--join", f"127.0.0.1:{base + 10000}", "--requirepass", password]
+            words += [] if password else ["--sentinel-master-name", "mymaster"]
+            if "AUTHORITY" in variables:
+                files = pathlib.Path(variables["AUTHORITY"]).parent
+                words += ["--tls-port", port + 6, "--tls-cert-file", files / "tls.crt", "--tls-key-file", files / "tls.key",
+                          "--tls-auth-clients no", "--sentinel-port-tls yes", "--sentinel-requirepass", variables["SENTINEL_PASSWORD"]]
+            cluster[port] = nodes.Node(list(map(str, words)), port, directory / "log")
+            stack.callback(cluster[port].kill)
+            clients[port] = redis.Redis("127.0.0.1", port, password=password, protocol=3, decode_responses=True)
+        environment = {**os.environ, **variables, "SENTINELS": " ".join(str(port + 3 * bool(password)) for port in cluster)}
+        # Compiling Celery takes longer than running it.
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        applications = {}
+        for name, command in commands.items():
+            with open(directory / name, "wb") as log:
+                applications[name] = stack.enter_context(subprocess.Popen(
+                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0, env=environment,
+                ))
+            stack.callback(applications[name].kill)
+
+        def all_work(when: str, live: set[int]) -> None:
+            for application in applications.values():
+                application.stdin.write(f"{when}\n".encode())
+            check(f"the coordinator is named {when}, {title}", until, lambda: name_the_coordinator([clients[at] for at in live]))
+            for name, application in applications.items():
+                check(f"{name} works {when}, {title}", has_used, application, live, directory / name)
+
+        all_work("at first", set(cluster))
+        # Each node dies once, whichever one a client has stayed with.
+        for victim, node in cluster.items():
+            for port in cluster:
+                subprocess.run([BINARY, "wait", "--port", str(port), "--requirepass", password], check=True, capture_output=True)
+            node.kill()
+            all_work(f"without node {victim - base}", cluster.keys() - {victim})
+            node.start()
+
+
+# Side by side, since most of the time goes into the libraries' pauses between attempts.
+with tempfile.TemporaryDirectory() as keys, concurrent.futures.ThreadPoolExecutor() as pool:
+    authority, first = certificates.issue(pathlib.Path(keys, "tls"), "IP:127.0.0.1") / "ca.crt", nodes.free_base(21)
+    tls = {"DATA_PASSWORD": "data", "SENTINEL_PASSWORD": "own", "AUTHORITY": str(authority), "SSL_CERT_FILE": str(authority)}
+    runs = [("plain port", first, {}, GROUPS[GROUP]), ("TLS", first + 12, tls, GROUPS[GROUP])]
+    if GROUP == "libraries":
+        runs.append(("sentinel-port", first + 6, {"DATA_PASSWORD": "data"}, LIBRARIES | QUEUES))
+    list(pool.map(lambda run: fail_over(*run), runs))
