@@ -1,0 +1,93 @@
+{{- include "redynamo.check" . }}
+{{- include "redynamo.checkInstalled" . }}
+{{- $selector := dict "matchLabels" (include "redynamo.selector" . | fromYaml) }}
+{{- $scheme := eq .Values.tls.mode "required" | ternary "HTTPS" "HTTP" }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "redynamo.name" . }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{- include "redynamo.labels" . | nindent 4 }}
+  annotations:
+    redynamo/tls: {{ .Values.tls.mode }}
+    redynamo/storage: {{ toJson .Values.storage | quote }}
+spec:
+  replicas: {{ .Values.nodes }}
+  serviceName: {{ include "redynamo.name" . }}-nodes
+  # No node becomes ready alone. Upgrades still go pod by pod.
+  podManagementPolicy: Parallel
+  selector: {{ toJson $selector }}
+  template:
+    metadata:
+      labels: {{ merge dict $selector.matchLabels .Values.podLabels | toJson }}
+      annotations: {{ merge dict .Values.podAnnotations (dict "kubectl.kubernetes.io/default-container" "node") | toJson }}
+    spec:
+      {{- include "redynamo.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds (get .Values.config "shutdown-timeout" | default 10) 20 }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: {{ eq .Values.spread.zones "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+          labelSelector: {{ toJson $selector }}
+      affinity:
+        podAntiAffinity:
+          {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector | toJson }}
+          {{- if eq .Values.spread.machines "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ $apart }}]
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ $apart }}}]
+          {{- end }}
+      initContainers:
+        - name: prepare
+          {{- include "redynamo.container" . | nindent 10 }}
+            - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
+          {{- include "redynamo.script" (list . "members" "prepare") | nindent 10 }}
+          resources: &resources
+            requests: {cpu: {{ quote .Values.cpu }}, memory: {{ .Values.memory }}}
+            limits: {memory: {{ .Values.memory }}}
+      containers:
+        - name: node
+          {{- include "redynamo.container" . | nindent 10 }}
+            - {name: STOP_WAIT_SECONDS, value: "{{ int .Values.stopWaitSeconds }}"}
+            - {name: DNS_CACHE_SECONDS, value: "{{ .Values.dnsCacheSeconds }}"}
+            - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+          command: [sh, -c, 'exec redynamo --zone "${ZONE:-default}" "$@"', node]
+          args: {{- include "redynamo.flags" . | nindent 12 }}
+          resources: *resources
+          ports:
+            {{- range $name, $port := include "redynamo.clientPorts" . | fromYaml }}
+            - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- end }}
+            - {name: peer, containerPort: 16379}
+            - {name: admin, containerPort: 9121}
+          # A start reads all data, and has an hour for it.
+          startupProbe:
+            httpGet: {path: /health, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet: {path: /health, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 20
+          readinessProbe:
+            httpGet: {path: /ready, port: admin, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 2
+          lifecycle:
+            preStop:
+              exec: {{- include "redynamo.script" (list . "members" "stop") | nindent 16 }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
