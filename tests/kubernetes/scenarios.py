@@ -1,6 +1,7 @@
 """The life of two releases. Each step goes on from the one before; `follow` types a section of the manual."""
 
 import contextlib
+import functools
 import json
 import pathlib
 import re
@@ -42,7 +43,7 @@ class Release:
     def follow(self, heading: str) -> None:
         for command, expected in self.unread.pop(heading):
             if found := re.fullmatch(r"kubectl exec (\S+) -- (.*)", command):
-                shown = self.kubelet.pods[found[1]].execute(found[2])
+                shown = until(command, functools.partial(self.kubelet.pods[found[1]].execute, found[2]))
             else:
                 line = command.replace("helm install", INSTALL)
                 shown = shell(line.replace("certificates/", f"{self.kubelet.directory}/certificates/"))
@@ -198,10 +199,11 @@ def beside_a_dead_pod_the_service_answers_and_no_other_stops(shop: Release) -> N
     until("the Service avoids the dead pod", lambda: all(shop.ask("SET a b") == ["+OK"] for _ in range(30)))
     until("the budget forbids an eviction", lambda: not shop.may_evict(1))
     leaving, log = shop.pod(2), shop.api.logs / f"{shop.name}-2.log"
-    rounds = log.read_text().count("PONG")
+    # Each round of the preStop script sends a PING without a password.
+    rounds = log.read_text().count("-NOAUTH")
     with shop.under_load():
         shell(f"kubectl delete pod {leaving.name} --wait=false")
-        until("the pod stops, or keeps waiting", lambda: leaving.exit_codes or log.read_text().count("PONG") > rounds + 5)
+        until("the pod stops, or keeps waiting", lambda: leaving.exit_codes or log.read_text().count("-NOAUTH") > rounds + 5)
         assert not leaving.exit_codes, "a second node has stopped"
         shop.kubelet.broken.clear()
         until("the pod stops", lambda: leaving.exit_codes == [0])
