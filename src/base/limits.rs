@@ -31,6 +31,7 @@
 //! | pages of a sync with one peer | 4 regions, 16 in a catch-up; one page each | the next waits |
 //! | blocking work | 32 threads | waits; each caller has one piece at a time |
 //! | expired keys; purged rows | 200; 1,000 per turn and region | the next turn, 0.1 s later |
+//! | lines of `MONITOR` of one script; on their way to peers | 8 MiB each | left out, and logged |
 //! | log lines of one kind | 50 in 10 s | counted and left out |
 //! | traces for a collector | 1,000 per batch | not sent |
 //! | slow log; error codes | `slowlog-max-len`; 128 | the oldest goes; counted together |

@@ -26,7 +26,7 @@ const UNDECIDED: u8 = 2;
 /// The feature bits that this version announces. A change of the protocol takes the next free bit, and is used only with
 /// peers that announce it ([`super::ClusterView::can`]). No bit is ever cleared or reused.
 pub const FEATURES: u64 =
-    REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG | STEPS;
+    REQUIRED_FEATURES | OUTCOMES | IDENTITY | CLEAR_DOTS | BACKUP_CATALOG | STEPS | SHARED_STATE;
 
 /// The node reads the outcome of a forwarded command beside its reply ([`crate::peer::Response::Finished`]).
 pub const OUTCOMES: u64 = 1 << 13;
@@ -45,6 +45,9 @@ pub const STEPS: u64 = 1 << 18;
 
 /// Not among [`FEATURES`]: the node is set to `spread-coordinators`.
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;
+
+/// The node answers [`crate::peer::Request::Server`].
+pub const SHARED_STATE: u64 = 1 << 21;
 
 /// The bits of 0.2.0, the oldest version that may be a peer. It checks them one by one, so they stay announced. Here only
 /// the handshake checks them: a member's stored record lacks some until that member has started on a later version.

@@ -18,7 +18,7 @@ pub use detector::{Detector, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub use member::{
     BACKUP_CATALOG, CLEAR_DOTS, Digest, FEATURES, IDENTITY, Member, MemberState, Membership,
-    OUTCOMES, SPREADS_COORDINATORS, STEPS, is_supported,
+    OUTCOMES, SHARED_STATE, SPREADS_COORDINATORS, STEPS, is_supported,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

@@ -144,6 +144,9 @@ impl Host for FakeHost {
     fn publish(&self, _: News) -> usize {
         0
     }
+    fn receivers_elsewhere(&self, _: &News) -> usize {
+        0
+    }
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {
         let all = [
             ("maxmemory", "0"),

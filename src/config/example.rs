@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::table::{Directive, GROUPS};
+use super::table::{Directive, GROUPS, Mutability, SettingScope};
 use super::words;
 
 const HEAD: &str = "\
@@ -14,6 +14,8 @@ const HEAD: &str = "\
 #   redis-cli config set maxclients 20000    most can be changed while the node runs (marked *)
 #
 # Flags override the environment, which overrides this file, which overrides the one that REDYNAMO_DEFAULTS names.
+# Settings marked ** are the cluster's: CONFIG SET changes them on all nodes, and its value outlasts restarts. It overrides
+# files, flags and variables until one of these is edited. All other settings are the node's.
 # Sizes: 1k is 1000 bytes, 1kb is 1024, likewise m, mb, g, gb.
 # Other directives of Redis and Valkey are accepted, answered by CONFIG GET, and have no effect.
 #
@@ -27,10 +29,10 @@ pub fn render() -> String {
         // Writing to a string cannot fail.
         let _ = write!(text, "\n\n#### {}\n", group.title);
         for directive in group.rows.iter().filter(|directive| !directive.hidden) {
-            let live = if directive.change == super::Mutability::Live {
-                " *"
-            } else {
-                ""
+            let live = match (directive.scope, directive.change) {
+                (SettingScope::Cluster, _) => " **",
+                (SettingScope::Node, Mutability::Live) => " *",
+                (SettingScope::Node, _) => "",
             };
             let _ = write!(
                 text,

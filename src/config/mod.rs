@@ -10,6 +10,7 @@
 //! except that a directive without meaning here is named once in the log.
 
 mod backup;
+mod cluster_values;
 mod error;
 pub mod example;
 mod later;
@@ -31,12 +32,13 @@ mod value;
 mod words;
 
 pub use backup::{BackupConfig, BucketConfig, SharedLocation};
+pub use cluster_values::{ClusterValues, SettingRecord, SettingText};
 pub use error::{ConfigError, Origin, nearest_of};
 pub use schedule::Schedule;
 pub use settings::Settings;
 pub use source::{Sources, without};
 pub use statement::decode;
-pub use table::{Directive, Meaning, Mutability, Reload, find};
+pub use table::{Directive, Meaning, Mutability, Reload, SettingScope, find};
 pub use tls::{KeyFiles, Requirement, TlsConfig};
 pub use typed::Config;
 pub use types::{

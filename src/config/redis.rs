@@ -200,7 +200,8 @@ pub(super) const IGNORED: &[Directive] = &[
         SettingKind::Choice(EVICTION),
         "noeviction",
         Live,
-    ),
+    )
+    .cluster_wide(),
     ignored("maxmemory-samples", int(1, INT), "5", Live),
     ignored("min-replicas-max-lag", int(0, INT), "10", Live).alias("min-slaves-max-lag"),
     ignored("min-replicas-to-write", int(0, INT), "0", Live).alias("min-slaves-to-write"),

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 
+use super::cluster_values::SettingText;
 use super::source::refusal;
-use super::table::{self, Directive, Meaning, Mutability};
+use super::table::{self, Directive, Meaning, Mutability, SettingScope};
 use super::texts::Values;
 use super::typed::Config;
 use super::users::FileUsers;
@@ -29,6 +30,7 @@ pub struct Settings {
     notes: Vec<String>,
     renamed: Vec<(String, String)>,
     users: FileUsers,
+    declared: Vec<SettingText>,
     /// Ignored directives that the log has named.
     named: Mutex<HashSet<&'static str>>,
     watchers: Mutex<Vec<Watcher>>,
@@ -53,7 +55,11 @@ impl Settings {
         users: FileUsers,
         ignored: Vec<&'static str>,
     ) -> Settings {
+        let declared = table::all()
+            .filter(|it| it.scope == SettingScope::Cluster && values.is_set(it.name))
+            .map(|directive| text_of(&values, directive));
         Settings {
+            declared: declared.collect(),
             values: Mutex::new(values),
             config: ArcSwap::from_pointee(config),
             file: file.map(|path| std::path::absolute(&path).unwrap_or(path)),
@@ -177,6 +183,53 @@ impl Settings {
         Ok(changed.iter().map(|directive| directive.name).collect())
     }
 
+    /// The settings of the cluster that the node's files, flags and variables named when it started.
+    pub fn declared(&self) -> &[SettingText] {
+        &self.declared
+    }
+
+    /// The present text of a setting, if it is the cluster's.
+    pub fn cluster_text(&self, name: &[u8]) -> Option<SettingText> {
+        Some(text_of(&self.values.lock(), find_cluster_wide(name)?))
+    }
+
+    /// Takes over values of the cluster in one change, and returns the settings that changed. A value that does not fit
+    /// this node's other settings is logged and left out.
+    pub fn adopt(&self, settings: &[SettingText]) -> Vec<&'static Directive> {
+        let mut values = self.values.lock();
+        let (mut changed, mut adopted) = (Vec::new(), None);
+        for (name, text) in settings {
+            let Some(directive) = find_cluster_wide(name) else {
+                continue;
+            };
+            let mut next = values.clone();
+            // Read over the defaults, since the text replaces a list to which `CONFIG SET` would add.
+            let config = read(directive, text, &Values::default()).and_then(|text| {
+                next.put(directive, text);
+                Config::from_values(&next).map_err(|unfit| unfit.why)
+            });
+            let (name, text) = (directive.name, text.escape_ascii());
+            match config {
+                Ok(config) => {
+                    if values.text(directive) != next.text(directive) {
+                        tracing::info!("{name} is '{text}', as set for the cluster");
+                        changed.push(directive);
+                    }
+                    (*values, adopted) = (next, Some(config));
+                }
+                Err(why) => tracing::warn!(
+                    "The cluster's {name} '{text}' does not hold on this node: {why}"
+                ),
+            }
+        }
+        if let Some(config) = adopted {
+            let before = self.config.swap(Arc::new(config));
+            drop(values);
+            self.tell(&changed, &before.doubts);
+        }
+        changed
+    }
+
     /// Gives a setting its default again, under the rules of [`Settings::set`].
     pub fn reset(&self, name: &str) -> Result<(), String> {
         let directive = table::find(name).ok_or_else(|| unknown(name))?;
@@ -220,6 +273,17 @@ impl Settings {
             .iter()
             .for_each(|watcher| watcher(&config));
     }
+}
+
+fn find_cluster_wide(name: &[u8]) -> Option<&'static Directive> {
+    table::find(str::from_utf8(name).ok()?).filter(|it| it.scope == SettingScope::Cluster)
+}
+
+fn text_of(values: &Values, directive: &Directive) -> SettingText {
+    (
+        directive.name.into(),
+        values.text(directive).to_owned().into(),
+    )
 }
 
 /// The text as clients may see it.

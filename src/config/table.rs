@@ -21,6 +21,8 @@ pub struct Directive {
     pub default: &'static str,
     /// Whether `CONFIG SET` may change it.
     pub change: Mutability,
+    /// Which nodes `CONFIG SET` changes.
+    pub scope: SettingScope,
     /// What it means here.
     pub meaning: Meaning,
     /// One line for people; the reason of refusal for a refused one.
@@ -73,6 +75,15 @@ pub enum Mutability {
     Fixed,
     /// No, in the words in which Redis refuses what could be used for an attack.
     Protected,
+}
+
+/// Whether a setting is the node's or the cluster's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SettingScope {
+    /// It is about one process or machine, and a change lasts until that node stops.
+    Node,
+    /// It decides what clients get from any node. A change reaches all nodes, and is stored.
+    Cluster,
 }
 
 /// What a setting means here.
@@ -153,6 +164,13 @@ impl Directive {
         Directive { reload, ..self }
     }
 
+    /// Makes it the cluster's. It is then stored and logged as it is, so it cannot be a secret.
+    pub(super) const fn cluster_wide(mut self) -> Directive {
+        assert!(matches!(self.change, Live) && !self.concealed);
+        self.scope = SettingScope::Cluster;
+        self
+    }
+
     /// Makes it a secret.
     pub(super) const fn concealed(self) -> Directive {
         Directive {
@@ -210,6 +228,7 @@ pub(super) const fn ours(
         kind,
         default,
         change,
+        scope: SettingScope::Node,
         meaning: Meaning::Ours,
         doc: "",
         hidden: false,
@@ -290,6 +309,7 @@ const NETWORK: &[Directive] = &[
     ours("sentinel-port", PORT, "0", Fixed)
         .doc("Port that only tells Sentinel clients which node to use, usually 26379. 0: none; port answers them too."),
     ours("sentinel-master-name", SettingKind::Words(special::master_names), "", Live)
+        .cluster_wide()
         .doc("The names by which Sentinel clients know this cluster. Empty: mymaster, which only sentinel-port lists."),
     ours("peer-port", PORT, "0", Fixed).doc("Port for the other nodes. 0: port + 10000."),
     ours("peer-bind", SettingKind::Words(special::bind), "", Fixed)
@@ -307,7 +327,7 @@ const NETWORK: &[Directive] = &[
         .doc("Connections that the kernel may hold before they are accepted."),
     ours("tcp-keepalive", int(0, INT), "300", Live)
         .doc("Seconds of silence after which a client's connection is probed. 0: never."),
-    ours("timeout", int(0, INT), "0", Live).doc("Seconds of idleness after which a client is disconnected. 0: never."),
+    ours("timeout", int(0, INT), "0", Live).cluster_wide().doc("Seconds of idleness after which a client is disconnected. 0: never."),
 ];
 
 const CLUSTER: &[Directive] = &[
@@ -353,12 +373,14 @@ const QUORUMS: &[Directive] = &[
     ours("replicas", int(1, 16), "3", Fixed)
         .doc("N: nodes that keep each key. With fewer nodes than this, every node keeps every key."),
     ours("read-quorum", int(1, 16), "2", Live)
+        .cluster_wide()
         .reload(Reload::Quorums)
         .doc("R: nodes that must answer a read, if a client asks for no other number."),
     ours("write-quorum", int(1, 16), "2", Live)
+        .cluster_wide()
         .reload(Reload::Quorums)
         .doc("W: nodes that must have a write before it is acknowledged, if a client asks for no other number."),
-    ours("write-zones", int(1, 15), "1", Live).doc(
+    ours("write-zones", int(1, 15), "1", Live).cluster_wide().doc(
         "Zones in which nodes must have a write before it is acknowledged, if a client asks for no other number; no more than \
          the key's own nodes stand in.",
     ),
@@ -366,16 +388,18 @@ const QUORUMS: &[Directive] = &[
         "Spreads the coordinators of partitions with the same owners over those owners: single keys use all machines, and \
          transactions and scripts over several slots take longer. It holds for the cluster if one node has it, or a cluster-port.",
     ),
-    ours("read-leases", SettingKind::Bool, "yes", Live).doc(
+    ours("read-leases", SettingKind::Bool, "yes", Live).cluster_wide().doc(
         "A coordinator answers reads by itself while other nodes promise it to accept no other. When it fails, writes wait for up to \
          250 ms, or a quarter of peer-timeout-ms if that is less.",
     ),
     ours("database-quorum", SettingKind::Words(special::database_quorums), "", Live)
+        .cluster_wide()
         .words_per_line(3)
         .reload(Reload::Quorums)
         .doc("A database with an R and W of its own: number, R, W. May be repeated. Empty: no database has. No more nodes are \
              asked than own its keys."),
     ours("strict-databases", SettingKind::Words(special::strict_databases), "", Live)
+        .cluster_wide()
         .reload(Reload::StrictDatabases)
         .doc(
         "Databases in which only a key's owners count for R and W, and no stand-ins: numbers, or all. Then locks and \
@@ -386,6 +410,7 @@ const QUORUMS: &[Directive] = &[
 const DATA: &[Directive] = &[
     ours("dir", SettingKind::Path, "data", Protected).doc("Directory of this node's data; made if missing. One node each."),
     ours("appendfsync", SettingKind::Choice(FSYNC), "everysec", Live)
+        .cluster_wide()
         .reload(Reload::SyncPolicy)
         .doc(
         "When writes are forced to disk: always (before they are acknowledged), everysec, no (as the system likes).",
@@ -411,8 +436,10 @@ const BACKUPS: &[Directive] = &[
     ours("backup-location", SettingKind::Text, "", Fixed)
         .doc("s3://BUCKET/PREFIX, or a directory that all nodes share. Empty: backups/ in each node's own dir."),
     ours("backup-schedule", SettingKind::Words(schedule::words), "", Live)
+        .cluster_wide()
         .doc("When to make backups: a cron expression in UTC, such as 0 3 * * * or @hourly. Empty: never."),
     ours("backup-keep", int(0, INT), "7", Live)
+        .cluster_wide()
         .doc("Complete scheduled backups to keep; older scheduled ones are removed. 0: keep all."),
     ours("backup-s3-endpoint", SettingKind::Text, "", Fixed)
         .doc("URL of the S3 service. Empty: AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, or Amazon's for the region."),
@@ -449,38 +476,50 @@ const BACKGROUND: &[Directive] = &[
 
 const CLIENTS: &[Directive] = &[
     ours("maxclients", int(1, u32::MAX as i128), "10000", Live).doc("Clients that may be connected at once."),
-    ours("proto-max-bulk-len", bytes(MEBIBYTE, LONG), "536870912", Live).doc("Longest argument of a request."),
+    ours("proto-max-bulk-len", bytes(MEBIBYTE, LONG), "536870912", Live).cluster_wide().doc("Longest argument of a request."),
     ours("client-query-buffer-limit", bytes(MEBIBYTE, LONG), "1073741824", Live)
+        .cluster_wide()
         .doc("Most bytes of requests that may wait for one client."),
     ours("client-output-buffer-limit", SettingKind::Words(special::output_limits), OUTPUT_LIMITS, Live)
+        .cluster_wide()
         .words_per_line(4)
         .doc("Most bytes of replies that may wait for a client, by class: hard, soft, seconds above soft."),
     ours("notify-keyspace-events", SettingKind::Words(special::keyspace_events), "", Live)
+        .cluster_wide()
         .unsplit()
-        .doc("Which changes of keys are published to subscribers, as letters. Set it alike on all nodes."),
+        .doc("Which changes of keys are published to subscribers, as letters."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
-        .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it. Set it alike on all nodes."),
+        .cluster_wide()
+        .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)
+        .cluster_wide()
         .alias("hash-max-ziplist-entries")
         .doc("Most fields of a hash that HSCAN returns at once and OBJECT ENCODING calls a listpack; 512 at most."),
     ours("hash-max-listpack-value", bytes(0, LONG), "64", Live)
+        .cluster_wide()
         .alias("hash-max-ziplist-value")
         .doc("Longest field or value of such a hash."),
     ours("set-max-intset-entries", int(0, LONG), "512", Live)
+        .cluster_wide()
         .doc("Most integers of a set that SSCAN returns at once and OBJECT ENCODING calls an intset; 512 at most."),
     ours("set-max-listpack-entries", int(0, LONG), "128", Live)
+        .cluster_wide()
         .doc("Most members of any other set that SSCAN returns at once; 512 at most."),
-    ours("set-max-listpack-value", int(0, LONG), "64", Live).doc("Longest member of such a set."),
+    ours("set-max-listpack-value", int(0, LONG), "64", Live).cluster_wide().doc("Longest member of such a set."),
     ours("zset-max-listpack-entries", int(0, LONG), "128", Live)
+        .cluster_wide()
         .alias("zset-max-ziplist-entries")
         .doc("Most members of a sorted set that ZSCAN returns at once; 512 at most."),
     ours("zset-max-listpack-value", bytes(0, LONG), "64", Live)
+        .cluster_wide()
         .alias("zset-max-ziplist-value")
         .doc("Longest member of such a sorted set."),
     ours("busy-reply-threshold", int(0, LONG), "5000", Live)
+        .cluster_wide()
         .alias("lua-time-limit")
         .doc("Milliseconds that a script runs before clients that need its keys are told BUSY. 0: they wait."),
     ours("script-timeout-ms", int(0, LONG), "60000", Live)
+        .cluster_wide()
         .doc("Milliseconds after which a script is ended, whatever it does about that. 0: never."),
     ours("shutdown-timeout", int(0, INT), "10", Live)
         .doc("Seconds that a node may take to stop, most of them for clients that it told to go elsewhere. 0: none are told."),
@@ -521,6 +560,7 @@ const SECURITY: &[Directive] = &[
     ours("aclfile", SettingKind::Text, "", Fixed)
         .doc("File of users, for ACL LOAD and ACL SAVE, instead of 'user' lines here. A relative path starts at dir, if that is set."),
     ours("acl-pubsub-default", SettingKind::Choice(&["allchannels", "resetchannels"]), "resetchannels", Live)
+        .cluster_wide()
         .doc("Which channels a new user may use: allchannels, or none (resetchannels)."),
     ours("acllog-max-len", int(0, LONG), "128", Live).doc("How many entries ACL LOG keeps."),
     ours("login-timeout", int(0, INT), "60", Live)

@@ -100,6 +100,10 @@ impl Node {
             }
             Request::FailoverLog(update) => now(former_scripts::answer_failover(&update)),
             Request::Users { records, digest } => self.exchange_users(&records, digest),
+            Request::Server(request) => match self.coordinator.access() {
+                Some(server) => server.answer_peer(from, request),
+                None => now(Response::Refused(PeerRefusal::NoUsers)),
+            },
             Request::Feed { number, step } => self.feed(number, step),
             Request::IdempotencyId(_)
             | Request::Execute {
@@ -126,7 +130,7 @@ impl Node {
                     (quorum, step),
                     (hops, idempotency_id, until_ms),
                 );
-                self.answer_late(answer)
+                self.answer_late(self.coordinator.after_lines(from, answer))
             }
             Request::Apply { .. } | Request::Keep { .. } => self.receive(from, request),
             Request::Step(request) => super::intents::answer(self, from, *request),
@@ -605,6 +609,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Probe { .. }
             | Request::Publish(_)
             | Request::Listening(_)
+            | Request::Server(_)
             | Request::Scripts(_)
             | Request::FailoverLog(_)
             | Request::IdempotencyId(_)

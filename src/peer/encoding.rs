@@ -230,6 +230,10 @@ impl Request {
                 out.put_u8(33);
                 put_listening(asked, out);
             }
+            Request::Server(request) => {
+                out.put_u8(66);
+                request.encode(out);
+            }
             Request::Scripts(notice) => {
                 out.put_u8(38);
                 put_notice(notice, out);
@@ -392,6 +396,7 @@ impl Request {
             },
             32 => Request::Publish(read_news(reader)?),
             33 => Request::Listening(read_listening(reader)?),
+            66 => Request::Server(Wire::decode(reader)?),
             38 => Request::Scripts(read_notice(reader)?),
             48 => Request::Users {
                 records: read_all(reader, UserRecord::read)?,

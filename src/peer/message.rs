@@ -12,6 +12,7 @@ use super::idempotency::IdempotencyId;
 use super::question::RowQuestion;
 use super::refusal::PeerRefusal;
 use super::scripts::FailoverUpdate;
+use super::server_messages::ServerRequest;
 use super::step_messages::{StepOptions, StepRequest, StepResponse};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
@@ -24,6 +25,7 @@ use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::Quorum;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::scripting::Notice;
+use crate::config::SettingRecord;
 use crate::model::{Delta, KeySet};
 use crate::replica::{Described, HeldVersions, RangeFindings, Snapshot, Tally};
 use crate::resp::{Reply, ReplyShape};
@@ -201,6 +203,8 @@ pub enum Request {
     Publish(News),
     /// Which subscriptions does your node have?
     Listening(Listening),
+    /// A request for the server of your clients.
+    Server(ServerRequest),
     /// About the scripts that you keep, or run.
     Scripts(Notice),
     /// How are you? For an operator who looks at the whole cluster.
@@ -359,6 +363,8 @@ pub enum Response {
         /// Where to go on, if there may be more.
         next: Option<u64>,
     },
+    /// The cluster's settings as I know them.
+    Settings(Vec<SettingRecord>),
     /// Sums of tallies.
     Tally(Tally),
     /// What I know of users now.

@@ -21,6 +21,7 @@ mod parts;
 mod question;
 mod refusal;
 mod scripts;
+mod server_messages;
 mod step_messages;
 mod weight;
 
@@ -33,6 +34,7 @@ pub use objection::Objection;
 pub use question::RowQuestion;
 pub use refusal::PeerRefusal;
 pub use scripts::{FailoverLog, FailoverUpdate};
+pub use server_messages::{CountUpdate, ServerRequest, Topic};
 pub use step_messages::{
     Action, Attempt, Found, Gathered, PartState, Query, StepOptions, StepRequest, StepResponse,
 };

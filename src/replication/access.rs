@@ -1,11 +1,15 @@
-//! The interface to the ACL users. A node needs it to run forwarded scripts, and to accept changes
-//! of users from peers.
+//! The interface to the ACL users and other state of the server. A node needs it to run forwarded scripts, and to accept
+//! changes from peers.
 
 use std::sync::{Arc, Weak};
 
+use futures_util::future::BoxFuture;
+
 use super::Coordinator;
+use crate::base::id::NodeId;
 use crate::commands::Session;
 use crate::commands::acl::{CallSite, Denial, UserRecord, Users};
+use crate::peer::{Response, ServerRequest};
 use crate::storage::{StoreError, Ticket};
 
 /// The users of a process. They outlive its node, which is made anew when the store has failed.
@@ -15,6 +19,13 @@ pub trait Access: Send + Sync {
 
     /// Takes in records of a peer; answers the commit that stores them.
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError>;
+
+    /// Answers a peer's request about settings, subscribers, monitors or pauses.
+    fn answer_peer(
+        self: Arc<Self>,
+        from: NodeId,
+        request: ServerRequest,
+    ) -> BoxFuture<'static, Response>;
 
     /// Counts and logs that a session was refused something in `command`; answers the error for it.
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String;

@@ -66,6 +66,7 @@ use self::pubsub::publish::Audience;
 use self::repair::sync::Syncs;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
+use crate::base::budget::Budget;
 use crate::base::id::{Db, NodeId};
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
@@ -202,6 +203,8 @@ pub struct Coordinator {
     written: write::strict::Written,
     /// This node's subscribers.
     audience: OnceLock<Arc<dyn Audience>>,
+    /// The lines of `MONITOR` that are on their way to peers.
+    unconfirmed_lines: Arc<Budget>,
     access: OnceLock<Weak<dyn access::Access>>,
 }
 
@@ -245,6 +248,7 @@ impl Coordinator {
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
             behind: Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND),
             audience: OnceLock::new(),
+            unconfirmed_lines: Arc::default(),
             access: OnceLock::new(),
             scripts,
             libraries: Libraries::default(),

@@ -237,7 +237,7 @@ async fn serve(
         founded,
     } = joined;
     server
-        .read_users(&*store)
+        .read_shared_state(&*store)
         .map_err(|error| unreadable(&config, &error))?;
     let replica = Arc::new(open_replica(
         &config,
@@ -269,11 +269,11 @@ async fn serve(
     ));
     tokio::spawn(links.clone().keep(current.clone(), introduction.clone()));
     server
-        .take_up_users(&*life.store)
+        .take_up_shared_state(&*life.store)
         .await
         .map_err(|error| unreadable(&config, &error))?;
     server.open();
-    tokio::spawn(server.clone().keep_users_equal());
+    tokio::spawn(server.clone().keep_shared_state_equal());
     tokio::spawn(server.clone().sample_loop());
     tokio::spawn(server.clone().watch_memory());
     tokio::spawn(server.clone().watch_slots());

@@ -1,14 +1,20 @@
 //! Enforces ACL rights: before each command, and when a client's user changes.
 
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
 use super::Server;
 use super::host::client_facts;
 use crate::base::id::Db;
+use crate::base::id::NodeId;
 use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
 use crate::commands::core::facts::ClientFacts;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Subscription;
 use crate::commands::{Call, CommandError, Session};
 use crate::metrics;
+use crate::peer::{Response, ServerRequest};
 use crate::replication::access::Access;
 use crate::storage::{StoreError, Ticket};
 
@@ -124,6 +130,14 @@ impl Access for Server {
 
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
         self.merge_users(records)
+    }
+
+    fn answer_peer(
+        self: Arc<Self>,
+        from: NodeId,
+        request: ServerRequest,
+    ) -> BoxFuture<'static, Response> {
+        self.answer_server(from, request)
     }
 
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {

@@ -1,7 +1,8 @@
 //! The connected clients: a register that CLIENT LIST reads and CLIENT KILL acts on.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Waker;
 use std::time::Duration;
 
 use dashmap::DashMap;
@@ -10,16 +11,17 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
+use super::memory_shares::most_clients;
 use crate::base::budget::Budget;
 use crate::base::headroom::HEADROOM;
 use crate::commands::{Session, Spec};
-use crate::config::OutputLimit;
+use crate::config::{Config, OutputLimit};
 use crate::replication::turnstile::Turnstile;
 
 /// Bytes of `maxmemory` for each client from which on they are a crowd: eight times the buffers that a busy one keeps.
 const CROWDED_BYTES: usize = 512 << 10;
-/// Bytes of `maxmemory` that each client needs: six times what one takes that waits for its turn.
-const LEAST_BYTES: usize = 48 << 10;
+/// A connection without requests for this long frees its buffers.
+const IDLE: Duration = Duration::from_secs(1);
 /// So many are let in although no memory is free: an operator has to get through.
 const ALWAYS_ADMITTED: usize = 128;
 
@@ -47,6 +49,10 @@ pub struct Client {
     pub since: Instant,
     /// Whether it waits for the end of a CLIENT PAUSE.
     pub paused: AtomicBool,
+    /// Whether it has sent nothing for a while.
+    pub is_idle: AtomicBool,
+    /// Wakes the task that serves it.
+    pub task: OnceLock<Waker>,
     /// What changes with each batch of requests.
     pub state: Mutex<ClientState>,
 }
@@ -119,10 +125,28 @@ impl Clients {
         HEADROOM.is_limited() && (self.is_crowded() || HEADROOM.is_tight())
     }
 
-    /// Whether `maxmemory` leaves room for one more.
-    pub fn has_room(&self) -> bool {
-        self.len() < ALWAYS_ADMITTED
-            || self.len() < HEADROOM.limit() / LEAST_BYTES && !HEADROOM.is_exhausted()
+    /// How many may be connected now. While no memory is free, that is no more than there are.
+    pub fn limit(&self, config: &Config) -> usize {
+        let most = most_clients(config);
+        if HEADROOM.is_exhausted() {
+            most.min(self.len().max(ALWAYS_ADMITTED))
+        } else {
+            most
+        }
+    }
+
+    /// Wakes the connections that have become idle, so that they free their buffers. A timer for each read would cost more.
+    pub fn wake_idle(&self) {
+        for client in &self.entries {
+            if !client.is_idle.load(Ordering::Relaxed)
+                && client.state.lock().active.elapsed() >= IDLE
+            {
+                client.is_idle.store(true, Ordering::Relaxed);
+                if let Some(task) = client.task.get() {
+                    task.wake_by_ref();
+                }
+            }
+        }
     }
 
     /// An id that was not given before.
@@ -148,6 +172,8 @@ impl Clients {
             moving: Notify::new(),
             since: now,
             paused: AtomicBool::new(false),
+            is_idle: AtomicBool::new(false),
+            task: OnceLock::new(),
             state: Mutex::new(state),
         });
         if self.entries.insert(id, client.clone()).is_none() {

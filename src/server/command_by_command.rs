@@ -140,7 +140,9 @@ impl ScriptHost for FallbackHost<'_> {
         if spec.flags.has(Flags::WRITE) {
             self.running.note_write();
         }
-        server.pubsub.watch(self.session.db, &call);
+        if let Some(line) = server.pubsub.line_of_script(self.session.db, &call) {
+            self.calling.node.coordinator.show(&[line]);
+        }
         let finished = self.perform(spec, args);
         self.wrote.append(&finished.wrote);
         Called::Answered(finished.reply.into_whole())

@@ -19,8 +19,10 @@ mod turn;
 mod waiting;
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
@@ -151,22 +153,12 @@ impl Server {
         session: Session,
     ) -> impl Future<Output = ()> + Send {
         let client = self.clients.add(session.clone());
-        self.serve_counted(socket, tls, session, client)
-    }
-
-    async fn serve_counted(
-        self: Arc<Self>,
-        socket: Stream,
-        tls: Requirement,
-        session: Session,
-        client: Arc<Client>,
-    ) {
         let id = session.id;
         self.logins
             .set_pending(id, !session.authenticated || tls == Requirement::Yes);
         let mut decoder = Decoder::new(self.limits(&session));
         decoder.set_budget(self.node().replica().pages().budget().clone());
-        let connection = Connection {
+        let mut connection = Box::new(Connection {
             decoder,
             trusted: session.authenticated,
             session,
@@ -189,16 +181,24 @@ impl Server {
             altered: false,
             client: client.clone(),
             server: self.clone(),
-        };
-        self.wait_a_moment().await;
-        tokio::select! {
-            biased;
-            () = client.kill.notified() => {}
-            () = connection.run(socket, tls) => {}
+        });
+        // The task is most of what an idle client costs. So it holds the state once, and rare steps are boxed.
+        async move {
+            Box::pin(self.wait_a_moment()).await;
+            let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+            let _ = client.task.set(task);
+            tokio::select! {
+                biased;
+                () = client.kill.notified() => {}
+                () = connection.run(socket, tls) => {}
+            }
+            drop(connection);
+            self.clients.remove(id);
+            self.logins.set_pending(id, false);
+            if self.pubsub.forget(id) {
+                Box::pin(self.send_subscribers()).await;
+            }
         }
-        self.clients.remove(id);
-        self.logins.set_pending(id, false);
-        self.pubsub.forget(id);
     }
 
     fn limits(&self, session: &Session) -> Limits {
@@ -213,7 +213,7 @@ impl Server {
 }
 
 impl Connection {
-    async fn run(mut self, socket: Stream, tls: Requirement) {
+    async fn run(&mut self, socket: Stream, tls: Requirement) {
         let Some(mut stream) = Box::pin(self.server.meet(socket, tls, &mut self.session)).await
         else {
             return;
@@ -258,7 +258,7 @@ impl Connection {
                     return;
                 }
                 Err(End::AfterReply) => {
-                    let _ = self.say_farewell(&node, &mut stream).await;
+                    let _ = Box::pin(self.say_farewell(&node, &mut stream)).await;
                     if self.ends_node() {
                         // Closed by the end of the process, as with Redis: a client that sees it
                         // may start the node again at once.
@@ -599,6 +599,7 @@ impl Connection {
     fn publish(&mut self) {
         let mut state = self.client.state.lock();
         state.active = tokio::time::Instant::now();
+        self.client.is_idle.store(false, Ordering::Relaxed);
         state.last = self.last;
         state.query_buffer = self.input.len();
         if !std::mem::take(&mut self.altered) {

@@ -9,9 +9,10 @@ use smallvec::SmallVec;
 use tokio::time::sleep;
 
 use super::Server;
+use super::shared_state::SharedChange;
 use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
-use crate::commands::core::handling::InMulti;
+use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::{Host, Pause, PauseScope};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{ClusterCall, Flags, Handler};
@@ -161,7 +162,8 @@ impl Server {
         }
     }
 
-    /// Runs a command about the connection or this node. Its reply waits if it has changed users, or is a slowed login.
+    /// Runs a command about the connection or this node. Its reply waits if it has changed what all nodes share, or is a
+    /// slowed login.
     fn start_local(
         self: &Arc<Self>,
         spec: &Spec,
@@ -169,11 +171,34 @@ impl Server {
         run: impl FnOnce(&mut Session) -> Answer,
     ) -> Started {
         let generation = self.users.generation();
+        let listened = (session.subscribed, session.monitors);
+        let settings = spec
+            .has(Mark::ChangesSettings)
+            .then(|| self.cluster_values.lock().clone());
         let reply = run(session).unwrap_or_else(CommandError::into_reply);
+        let pauses = spec.has(Mark::Pauses) || spec.has(Mark::Unpauses);
+        let change = if settings.is_some_and(|before| before != *self.cluster_values.lock()) {
+            Some(SharedChange::Settings)
+        } else if pauses && session.mode == ClientMode::Standalone && !reply.is_error() {
+            Some(SharedChange::Pause)
+        } else if listened != (session.subscribed, session.monitors) && !session.is_sentinel {
+            Some(SharedChange::Subscribers)
+        } else {
+            None
+        };
         if spec.flags.has(Flags::ADMIN) && generation != self.users.generation() {
             self.enforce(Some(session.id));
             self.refresh(session);
-            return self.after_spreading(reply);
+            let (server, node, spread) = (self.clone(), self.node(), self.after_spreading(reply));
+            return Started::Later(Box::pin(async move {
+                if let Some(change) = change {
+                    server.share(change).await;
+                }
+                node.coordinator.finish(spread).await
+            }));
+        }
+        if let Some(change) = change {
+            return self.after_sharing(change, reply);
         }
         match std::mem::take(&mut session.delay) {
             Duration::ZERO => done(reply),

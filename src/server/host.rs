@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::clients::Client;
-use super::memory_shares::MemoryShares;
+use super::memory_shares::{MemoryShares, most_clients};
 use super::observe::facts;
 use super::observe::system;
 use super::{Server, file_limit, users};
@@ -168,12 +168,23 @@ impl Host for Server {
         self.node().coordinator.publish(news)
     }
 
+    fn receivers_elsewhere(&self, news: &News) -> usize {
+        self.current.load().coordinator.receivers_elsewhere(news)
+    }
+
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {
-        self.settings.get(patterns)
+        let mut found = self.settings.get(patterns);
+        for (name, text) in &mut found {
+            if name.eq_ignore_ascii_case("maxclients") {
+                *text = most_clients(&self.settings.config()).to_string();
+            }
+        }
+        found
     }
 
     fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         check_files(pairs)?;
+        let mut cluster_values = self.cluster_values.lock();
         let before = self.settings.config().clone();
         // Setting a file to the name that it has is how Redis is told to read it again.
         let names_tls = pairs
@@ -195,11 +206,16 @@ impl Host for Server {
             .into_iter()
             .filter_map(crate::config::find)
             .for_each(|directive| self.apply(directive.reload, &config));
+        self.record_settings(&mut cluster_values, pairs);
         Ok(())
     }
 
     fn config_rewrite(&self) -> Result<(), String> {
-        self.rewrite_with_users()
+        let mut cluster_values = self.cluster_values.lock();
+        self.rewrite_with_users()?;
+        cluster_values.note_rewritten();
+        self.store_settings(&cluster_values);
+        Ok(())
     }
 
     fn reset_stats(&self) {
@@ -289,8 +305,10 @@ impl Host for Server {
 impl Server {
     /// Has a node follow settings that were changed since it was made.
     pub(super) fn apply_again(&self) {
+        let _no_change = self.cluster_values.lock();
         let config = self.settings.config();
         [
+            Reload::General,
             Reload::SyncPolicy,
             Reload::Quorums,
             Reload::StrictDatabases,
@@ -301,7 +319,7 @@ impl Server {
     }
 
     /// Has the running parts follow a setting that was changed.
-    fn apply(&self, reload: Reload, config: &Config) {
+    pub(super) fn apply(&self, reload: Reload, config: &Config) {
         let node = self.node();
         let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
         match reload {

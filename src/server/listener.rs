@@ -124,7 +124,7 @@ impl Server {
     }
 
     fn is_full(&self) -> bool {
-        self.clients.len() >= self.settings.config().maxclients as usize || !self.clients.has_room()
+        self.clients.len() >= self.clients.limit(&self.settings.config())
     }
 
     /// Whether protected mode keeps a client out.
@@ -140,8 +140,12 @@ impl Server {
         // Sentinel clients may need no password, and must not take the last places from those that have one.
         let is_sentinel = port == ClientPort::Sentinel;
         if self.is_full()
-            || is_sentinel && self.clients.len() * 10 >= config.maxclients as usize * 9
+            || is_sentinel && self.clients.len() * 10 >= self.clients.limit(&config) * 9
         {
+            let limit = self.clients.limit(&config);
+            if limit < config.maxclients as usize {
+                tracing::warn!("A client is refused: maxmemory leaves room for {limit} clients");
+            }
             return self.turn_away(stream, tls, TOO_MANY);
         }
         let is_early = self.is_starting();

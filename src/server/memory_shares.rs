@@ -26,6 +26,8 @@ const BASE: u64 = 40 * MIB;
 const LARGEST_SEGMENT: u64 = 64 * MIB;
 /// Segments' worth of memory that memtables take at most: four of them, with an index as large as their rows.
 const SEGMENTS: u64 = 8;
+/// Bytes of `maxmemory` that each client needs: about twice what one takes that waits for its turn.
+const CLIENT_BYTES: u64 = 12 << 10;
 /// How often the watch looks.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -118,6 +120,14 @@ impl MemoryShares {
     fn tight(&self) -> u64 {
         self.all / 20 * if self.is_set { 17 } else { 19 }
     }
+}
+
+/// `maxclients`, or as many as `maxmemory` has room for.
+pub(super) fn most_clients(config: &Config) -> usize {
+    let room = config
+        .maxmemory
+        .map_or(u64::MAX, |all| all.max(LEAST) / CLIENT_BYTES);
+    as_size(room.min(config.maxclients.into()))
 }
 
 fn least_rows(all: u64) -> u64 {

@@ -8,6 +8,7 @@
 //! cluster surveys. [`admin`] serves /metrics and /health over [`http`].
 //!
 //! [`users`] keeps the ACL users, `logins` lets clients become one, and `access` holds them to their rights.
+//! `shared_state` keeps users, settings and numbers of subscribers equal on all nodes.
 //! [`follow`] and `migrate` send data to Redis servers.
 //!
 //! Deliberately absent: anything about data. What a command does to keys is the coordinator's business.
@@ -16,6 +17,7 @@ mod access;
 pub mod admin;
 mod backup;
 pub mod clients;
+mod cluster_settings;
 mod command_by_command;
 pub mod connection;
 pub mod dispatch;
@@ -38,6 +40,7 @@ pub mod rename;
 mod scripts;
 mod scrub;
 mod sentinel;
+mod shared_state;
 pub mod slots;
 pub mod starting;
 #[cfg(test)]
@@ -54,7 +57,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::commands::acl::{DenialLog, Users};
 use crate::commands::core::host::Pause;
-use crate::config::Settings;
+use crate::config::{ClusterValues, Settings};
 use crate::node::{CurrentNode, Node};
 use crate::tls::Tls;
 
@@ -88,6 +91,8 @@ pub struct Server {
     pub current: CurrentNode,
     /// Its settings.
     pub settings: Arc<Settings>,
+    /// What was set for the whole cluster. It is locked during any change of settings, so that changes apply in order.
+    cluster_values: Mutex<ClusterValues>,
     /// The names given by `rename-command`; `None` if no command is renamed.
     pub renames: Option<Renames>,
     /// Its certificates.
@@ -174,6 +179,7 @@ impl Server {
             hot: HotKeys::default(),
             spans: Spans::new(&settings.config()),
             settings,
+            cluster_values: Mutex::default(),
             renames,
             tls: Arc::default(),
             clients: Clients::default(),
@@ -205,6 +211,9 @@ impl Server {
         // A store that failed may have lost some.
         if let Err(error) = self.store_users(true) {
             tracing::warn!("the users could not be stored: {error}");
+        }
+        if !self.is_starting() {
+            self.store_settings(&self.cluster_values.lock());
         }
     }
 

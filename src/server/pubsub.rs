@@ -21,11 +21,13 @@ use super::observe::monitor;
 use crate::base::glob;
 use crate::base::headroom::{HEADROOM, STEP};
 use crate::base::id::Db;
-use crate::commands::core::session::Subscription;
+use crate::commands::core::session::{ClientMode, Subscription};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::{Call, Session};
 use crate::config::{OutputLimit, Settings};
+use crate::peer::Topic;
 use crate::replication::pubsub::publish::Audience;
+use crate::replication::pubsub::subscriber_counts::{SubscriberCounts, topic};
 use crate::resp::Reply;
 
 /// What a message takes in an inbox beside its text.
@@ -36,6 +38,7 @@ pub struct PubSub {
     register: RwLock<Register>,
     /// Whether there are monitors: every command asks.
     monitored: AtomicBool,
+    subscribers: SubscriberCounts,
     settings: Arc<Settings>,
 }
 
@@ -60,6 +63,8 @@ pub struct Inbox {
     client: Arc<Client>,
     /// A client of `sentinel-port` gets nothing that is published.
     is_sentinel: bool,
+    /// A client of `cluster-port` is not: it monitors each node by itself.
+    is_standalone: bool,
     waiting: Mutex<Waiting>,
     /// Notified when a message arrives.
     bell: Notify,
@@ -80,6 +85,7 @@ impl PubSub {
         PubSub {
             register: RwLock::default(),
             monitored: AtomicBool::new(false),
+            subscribers: SubscriberCounts::default(),
             settings,
         }
     }
@@ -99,6 +105,7 @@ impl PubSub {
         let inbox = subscriber.inbox.clone();
         let added = subscriber.names.insert((kind, name.clone()));
         if added {
+            self.count_subscription(&inbox, kind, name, 1);
             register.listeners(kind, name).insert(id, inbox);
         }
         added
@@ -113,6 +120,7 @@ impl PubSub {
         };
         let removed = subscriber.names.remove(&(kind, name.clone()));
         if removed {
+            self.count_subscription(&subscriber.inbox, kind, name, -1);
             register.take_out(id, kind, name);
         }
         removed
@@ -122,31 +130,50 @@ impl PubSub {
     pub fn monitor(&self, id: u64, client: Arc<Client>) {
         let mut register = self.register.write();
         let inbox = register.subscriber(id, client).inbox.clone();
-        register.monitors.insert(id, inbox);
+        if register.monitors.insert(id, inbox.clone()).is_none() && inbox.is_standalone {
+            self.subscribers.change(Topic::Commands, 1);
+        }
         self.monitored.store(true, Ordering::Relaxed);
     }
 
     /// Stops `MONITOR` for a client.
     pub fn stop_monitoring(&self, id: u64) {
         let mut register = self.register.write();
-        register.monitors.remove(&id);
+        if register
+            .monitors
+            .remove(&id)
+            .is_some_and(|inbox| inbox.is_standalone)
+        {
+            self.subscribers.change(Topic::Commands, -1);
+        }
         self.monitored
             .store(!register.monitors.is_empty(), Ordering::Relaxed);
     }
 
-    /// Whether any client monitors this node.
+    /// Whether a client of any node monitors this one.
     pub fn is_monitored(&self) -> bool {
-        self.monitored.load(Ordering::Relaxed)
+        self.monitored.load(Ordering::Relaxed) || self.subscribers.is_monitored()
     }
 
-    /// Shows monitors a line.
-    pub fn show(&self, line: &Bytes) {
-        let limit = self.limit();
-        self.register
-            .read()
-            .monitors
-            .values()
-            .for_each(|inbox| inbox.put(Reply::Simple(line.clone()), &limit));
+    /// Shows what another node has run.
+    pub fn show_of_peer(&self, lines: &[Bytes]) {
+        self.show_to(lines, |inbox| inbox.is_standalone);
+    }
+
+    fn show_to(&self, lines: &[Bytes], sees: fn(&Inbox) -> bool) {
+        let (limit, register) = (self.limit(), self.register.read());
+        for inbox in register.monitors.values().filter(|inbox| sees(inbox)) {
+            for line in lines {
+                inbox.put(Reply::Simple(line.clone()), &limit);
+            }
+        }
+    }
+
+    /// Has other nodes count a subscription, or no longer.
+    fn count_subscription(&self, inbox: &Inbox, kind: Subscription, name: &Bytes, by: isize) {
+        if !inbox.is_sentinel {
+            self.subscribers.change(topic(kind, name), by);
+        }
     }
 
     /// What a client is subscribed to.
@@ -172,19 +199,20 @@ impl PubSub {
             .map(|subscriber| subscriber.inbox.clone())
     }
 
-    /// A client has left.
-    pub fn forget(&self, id: u64) {
+    /// A client has left. Returns whether it was a subscriber or a monitor at any time.
+    pub fn forget(&self, id: u64) -> bool {
         if !self.register.read().clients.contains_key(&id) {
-            return;
+            return false;
         }
         self.stop_monitoring(id);
         let mut register = self.register.write();
         if let Some(subscriber) = register.clients.remove(&id) {
-            subscriber
-                .names
-                .iter()
-                .for_each(|(kind, name)| register.take_out(id, *kind, name));
+            for (kind, name) in &subscriber.names {
+                self.count_subscription(&subscriber.inbox, *kind, name, -1);
+                register.take_out(id, *kind, name);
+            }
         }
+        true
     }
 
     /// How many channels, patterns and shard channels have subscribers.
@@ -238,10 +266,17 @@ impl PubSub {
 }
 
 impl Audience for PubSub {
-    fn watch(&self, db: Db, call: &Call) {
-        if self.is_monitored() {
-            self.show(&monitor::line_of_script(db, call));
-        }
+    fn subscribers(&self) -> &SubscriberCounts {
+        &self.subscribers
+    }
+
+    fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
+        self.is_monitored()
+            .then(|| monitor::line_of_script(db, call))
+    }
+
+    fn show(&self, lines: &[Bytes]) {
+        self.show_to(lines, |_| true);
     }
 
     fn count(&self, news: &News) -> usize {
@@ -359,8 +394,10 @@ impl Register {
 impl Inbox {
     fn of(client: Arc<Client>) -> Inbox {
         let is_sentinel = client.state.lock().session.is_sentinel;
+        let is_standalone = client.state.lock().session.mode == ClientMode::Standalone;
         Inbox {
             client,
+            is_standalone,
             is_sentinel,
             waiting: Mutex::default(),
             bell: Notify::new(),

@@ -146,7 +146,7 @@ impl Server {
             .unwrap_or(Ok(()))
     }
 
-    fn live_peers(&self) -> Vec<NodeId> {
+    pub(super) fn live_peers(&self) -> Vec<NodeId> {
         let view = self.node().coordinator.view.load_full();
         view.nodes
             .keys()

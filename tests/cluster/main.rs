@@ -32,6 +32,7 @@ mod limits;
 mod links;
 mod memory;
 mod moving;
+mod one_redis;
 mod one_step;
 mod operate;
 mod order;

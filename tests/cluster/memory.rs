@@ -221,12 +221,87 @@ fn libraries_are_refused_in_the_end_also_from_many_clients_at_once() {
     eventually("there is room again", || !is_refused(&load("last")));
 }
 
-#[test]
-fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
-    // Together with other tests its sockets could be more than a process may open by default.
+/// The sockets of these tests are more than a process may open by default.
+fn allow_all_files() {
     let most = getrlimit(Resource::Nofile).maximum;
     let (current, maximum) = (most, most);
     let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
+}
+
+fn info_number(wire: &mut Wire, name: &str) -> usize {
+    let info = wire.say("INFO").text();
+    let text = info
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    text.unwrap().parse().unwrap()
+}
+
+#[test]
+fn as_many_idle_clients_are_admitted_as_maxclients_shows() {
+    assert_eq!(fill_with_clients(3_000), 3_000);
+}
+
+/// Checks that a small node serves exactly as many clients as it shows, and returns that number.
+fn fill_with_clients(maxclients: usize) -> usize {
+    allow_all_files();
+    let cluster = Cluster::of(
+        1,
+        &[
+            "--maxmemory",
+            "100mb",
+            "--maxclients",
+            &maxclients.to_string(),
+        ],
+    );
+    let (node, mut wire) = (&cluster.nodes[0], cluster.nodes[0].wire());
+    let shown = info_number(&mut wire, "maxclients");
+    assert_eq!(
+        wire.say("CONFIG GET maxclients").field("maxclients").text(),
+        shown.to_string()
+    );
+    let mut idle = Vec::new();
+    for count in 1..shown {
+        let mut wire = node.wire();
+        assert_eq!(wire.say("PING"), "PONG".into(), "after {count}");
+        idle.push(wire);
+    }
+    assert_eq!(
+        node.wire().say("PING").error(),
+        "ERR max number of clients reached"
+    );
+    if shown < maxclients {
+        node.wait_until_it_says(&format!("maxmemory leaves room for {shown} clients"));
+    }
+    let set = request(&["SET", "k", "v"]);
+    idle.iter_mut().for_each(|wire| wire.send(&set).unwrap());
+    for wire in &mut idle {
+        assert_eq!(wire.read().unwrap(), "OK".into());
+    }
+    check_peak(node);
+    shown
+}
+
+#[test]
+fn a_client_that_has_become_idle_keeps_no_buffers() {
+    allow_all_files();
+    let cluster = Cluster::of(1, &[]);
+    let (node, text) = (&cluster.nodes[0], "v".repeat(30_000));
+    let used = || info_number(&mut node.wire(), "used_memory");
+    let before = used();
+    let mut idle: Vec<Wire> = (0..500).map(|_| node.wire()).collect();
+    for _ in 0..2 {
+        for wire in &mut idle {
+            assert_eq!(wire.call(&["ECHO", &text]).text(), text);
+        }
+        eventually("the buffers are freed", || {
+            used() < before + idle.len() * 16_000
+        });
+    }
+}
+
+#[test]
+fn hundreds_of_clients_that_each_buffer_a_little_stay_within_the_limit() {
+    allow_all_files();
     let cluster = limited(1);
     let (node, value) = (&cluster.nodes[0], "v".repeat(900_000));
     let connect = || -> Vec<Wire> { (0..300).map(|_| node.wire()).collect() };
@@ -330,6 +405,12 @@ fn large_replies_and_changes_from_other_nodes_stay_within_the_limit() {
 
 mod long {
     use super::*;
+
+    #[test]
+    #[ignore = "long: opens eleven thousand connections"]
+    fn maxclients_shows_what_maxmemory_has_room_for() {
+        assert_eq!(fill_with_clients(12_000), 10_922);
+    }
 
     /// Nearly all values of each batch are replaced, so the few that stay must not keep their batches alive.
     #[test]

@@ -29,7 +29,7 @@ fn a_message_reaches_the_subscribers_of_every_node_once_and_in_its_publishers_or
         let mut publisher = Wire::to(port);
         for number in 0..50 {
             let heard = publisher.say(&format!("PUBLISH news {at}:{number}"));
-            assert_eq!(heard, Value::Int(2), "it counts this node's own");
+            assert_eq!(heard, Value::Int(6), "it counts those of all nodes");
         }
         for wire in &mut all {
             let texts: Vec<String> = (0..50)
@@ -62,8 +62,12 @@ fn a_message_to_a_shard_channel_reaches_its_subscribers_at_every_node_once_and_n
             let heard = publisher.say(&format!("SPUBLISH news {port}:{number}"));
             assert_eq!(
                 heard,
-                Value::Int(2),
-                "it counts this node's own, one at each face"
+                Value::Int(if cluster.ports().contains(&port) {
+                    6
+                } else {
+                    2
+                }),
+                "the cluster port counts only its node's"
             );
         }
         for wire in &mut all {

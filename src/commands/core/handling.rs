@@ -24,6 +24,10 @@ pub enum Mark {
     Authenticates,
     /// It may change users.
     ChangesUsers,
+    /// It may change what is stored about the settings of the cluster.
+    ChangesSettings,
+    /// It ends a pause.
+    Unpauses,
     /// It begins a pause, so it waits for the end of one.
     Pauses,
     /// It resets the connection, which ends `MONITOR`.

@@ -84,7 +84,7 @@ pub trait Host: Send + Sync {
     /// What a client is subscribed to, in the order of the names.
     fn subscriptions(&self, client: u64, kind: Subscription) -> Vec<Bytes>;
 
-    /// Has a client see every command that this node is asked, or ends that.
+    /// Has a client see every command that is run, or ends that.
     fn monitor(&self, client: u64, on: bool);
 
     /// Takes the messages that are queued for a client.
@@ -92,6 +92,9 @@ pub trait Host: Send + Sync {
 
     /// Sends a message to the subscribers of all nodes; answers how many of them this node has.
     fn publish(&self, news: News) -> usize;
+
+    /// How many subscribers of other nodes a message would reach.
+    fn receivers_elsewhere(&self, news: &News) -> usize;
 
     /// Names and values of the settings that `patterns` name, as `CONFIG GET`: each once.
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)>;

@@ -64,7 +64,7 @@ pub static TABLE: &[Spec] = &[
         "O(1)",
     ),
     sub("PAUSE", "timeout [WRITE | ALL]", Handler::Node(pause)).arity(-3).flags(Flags::ADMIN).doc(
-        "Makes commands on this node wait for some milliseconds.",
+        "Makes commands on all nodes wait for some milliseconds.",
         "3.0.0",
         "O(1)",
     )
@@ -107,7 +107,8 @@ pub static TABLE: &[Spec] = &[
         "Ends a pause.",
         "6.2.0",
         "O(N) Where N is the number of paused clients",
-    ),
+    )
+    .mark(Mark::Unpauses),
 ];
 
 const NOTICES_SYNTAX: &str = "<ON | OFF> [MOVING-ENDPOINT-TYPE <INTERNAL-IP | INTERNAL-FQDN | EXTERNAL-IP | EXTERNAL-FQDN | NONE>]";

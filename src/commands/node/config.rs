@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
-use crate::commands::core::handling::Secrets;
+use crate::commands::core::handling::{Mark, Secrets};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Group, Handler, Spec};
@@ -28,15 +28,17 @@ pub static TABLE: &[Spec] = &[
             "2.8.0",
             "O(1)",
         )
+        .mark(Mark::ChangesSettings)
         .tips(ALL_NODES),
     sub("SET", "parameter value [parameter value ...]", set)
         .arity(-4)
         .doc(
-            "Changes settings of this node, all or none.",
+            "Changes settings of this node or of the cluster, all or none.",
             "2.0.0",
             "O(N) when N is the number of configuration parameters provided",
         )
         .tips(ALL_NODES)
+        .mark(Mark::ChangesSettings)
         .secrets(Secrets::SettingValues),
 ];
 

@@ -3,9 +3,8 @@
 //! A message goes to the subscribers of every node, whichever node it was published at. What a channel's name hashes to
 //! matters to nobody here: shard channels are a second set of names, as in a Redis without a cluster.
 //!
-//! PUBLISH answers how many connections of *this* node got the message, as a node of Redis Cluster
-//! does: it leaves at once and never waits for the slowest of the others. PUBSUB NUMSUB counts the
-//! subscribers of all nodes.
+//! PUBLISH counts the receivers of all nodes, and waits for none. On `cluster-port` it counts those of this node, as in
+//! Redis Cluster.
 
 use bytes::Bytes;
 
@@ -15,7 +14,7 @@ use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 pub use crate::commands::core::requests::{Listening, News};
-use crate::commands::core::session::{Session, Subscription};
+use crate::commands::core::session::{ClientMode, Session, Subscription};
 use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Reach, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
@@ -29,7 +28,7 @@ pub static TABLE: &[Spec] = &[
     ),
     Spec::new("PUBLISH", "channel message", Group::PubSub, Handler::Node(publish))
         .doc(
-            "Sends a message to the subscribers of a channel, on all nodes; answers how many of them this node has.",
+            "Sends a message to the subscribers of a channel, on all nodes; answers how many they are.",
             "2.0.0",
             "O(N+M) where N is the number of clients subscribed to the receiving channel and M is the total number of \
              subscribed patterns (by any client).",
@@ -50,7 +49,7 @@ pub static TABLE: &[Spec] = &[
     ),
     Spec::new("SPUBLISH", "shardchannel message", Group::PubSub, Handler::Node(publish_shard))
         .doc(
-            "Sends a message to the subscribers of a shard channel, on all nodes; answers how many of them this node has.",
+            "Sends a message to the subscribers of a shard channel, on all nodes; answers how many they are.",
             "7.0.0",
             "O(N) where N is the number of clients subscribed to the receiving shard channel.",
         )
@@ -194,23 +193,26 @@ fn int_of(reply: &Reply) -> i64 {
     }
 }
 
-fn publish(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    send(call, host, false)
+fn publish(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    send(call, session, host, false)
 }
 
-fn publish_shard(call: &Call, _: &Session, host: &dyn Host) -> Answer {
-    send(call, host, true)
+fn publish_shard(call: &Call, session: &Session, host: &dyn Host) -> Answer {
+    send(call, session, host, true)
 }
 
-fn send(call: &Call, host: &dyn Host, shard: bool) -> Answer {
+fn send(call: &Call, session: &Session, host: &dyn Host, shard: bool) -> Answer {
     let news = News {
         shard,
         channel: call.arg(1).clone(),
         message: call.arg(2).clone(),
     };
-    Ok(Reply::Int(
-        host.publish(news).try_into().unwrap_or(i64::MAX),
-    ))
+    let elsewhere = match session.mode {
+        ClientMode::Standalone => host.receivers_elsewhere(&news),
+        ClientMode::Cluster => 0,
+    };
+    let receivers = host.publish(news).saturating_add(elsewhere);
+    Ok(Reply::Int(receivers.try_into().unwrap_or(i64::MAX)))
 }
 
 fn subscribe_channels(call: &Call, session: &mut Session, host: &dyn Host) -> Answer {

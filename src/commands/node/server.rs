@@ -61,7 +61,7 @@ pub static TABLE: &[Spec] = &[
     container("MEMORY", "A container for commands about memory.", "4.0.0", memory::TABLE),
     container("MODULE", "A container for commands about modules, of which there are none.", "4.0.0", MODULE),
     Spec::new("MONITOR", "", Group::Server, Handler::Session(monitor))
-        .doc("Shows every command that this node is asked, as it comes.", "1.0.0", "")
+        .doc("Shows every command that any node is asked, as it comes.", "1.0.0", "")
         .flags(ADMINS.and(ANYTIME)),
     Spec::new("PSYNC", "replicationid offset", Group::Server, Handler::Session(follow::sync))
         .reach(Reach::AllDatabases)

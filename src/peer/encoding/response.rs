@@ -136,6 +136,10 @@ impl Response {
                 put_all(out, records, |out, record| out.put_slice(&record.encode()));
                 out.put_u128(*digest);
             }
+            Response::Settings(records) => {
+                out.put_u8(66);
+                records.encode(out);
+            }
             Response::Conflict => out.put_u8(16),
             Response::Terms(terms) => {
                 out.put_u8(17);
@@ -202,6 +206,7 @@ impl Response {
                 wrote: read_option(reader, read_write)?,
                 reply: Reply::read(reader)?,
             },
+            66 => Response::Settings(Wire::decode(reader)?),
             4 => Response::Done,
             29 => Response::UpTo(Acknowledgement::read(reader)?),
             26 => Response::Users {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::monitors::ScriptLines;
 use crate::base::id::{Db, Region};
 use crate::commands::events::{self, Classes, Event};
 use crate::commands::node::pubsub::News;
@@ -36,6 +37,7 @@ impl Notified {
 pub(in crate::replication) struct Noted {
     pub events: Vec<Event>,
     pub news: Vec<News>,
+    pub monitored: ScriptLines,
     /// How many expired keys the write replaced before the reaper could delete and count them.
     pub expired: usize,
     /// What it added to the digests of watched keys that it wrote without a change.
@@ -89,6 +91,9 @@ impl Coordinator {
     pub(in crate::replication) fn tell_of(&self, noted: Noted) {
         if noted.expired > 0 {
             metrics::EXPIRED_KEYS.add(noted.expired as u64);
+        }
+        if !noted.monitored.lines.is_empty() {
+            self.show(&noted.monitored.lines);
         }
         self.notify(noted.events);
         noted

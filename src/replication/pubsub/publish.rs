@@ -5,15 +5,16 @@
 //! subscriber that is not reached has missed it, as in Redis. It goes to every member, also one
 //! that is taken for dead: a node that still has a link hears it.
 //!
-//! Nodes without subscribers get messages too: a table of subscriptions would lose what is published right after a
-//! SUBSCRIBE. PUBLISH counts local subscribers only, so that it need not wait for the slowest node. PUBSUB asks all,
-//! since libraries such as socket.io count servers by it.
+//! Nodes without subscribers get messages too, so delivery does not depend on the [counts](super::subscriber_counts).
+//! PUBSUB asks all nodes.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use super::subscriber_counts::SubscriberCounts;
 use crate::base::id::Db;
 use crate::commands::Call;
 use crate::commands::node::pubsub::{Listening, News};
@@ -33,8 +34,14 @@ pub trait Audience: Send + Sync {
     /// Answers what is asked about them.
     fn listening(&self, asked: &Listening) -> Reply;
 
-    /// Shows monitors a command that a script has had done.
-    fn watch(&self, db: Db, call: &Call);
+    /// The numbers of subscribers and monitors of all nodes.
+    fn subscribers(&self) -> &SubscriberCounts;
+
+    /// The line for a script's command, if any node has monitors.
+    fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes>;
+
+    /// Shows this node's monitors what it has run.
+    fn show(&self, lines: &[Bytes]);
 }
 
 impl Coordinator {
@@ -54,6 +61,13 @@ impl Coordinator {
             others.for_each(|node| drop(self.env.call(*node, &request)));
         }
         here
+    }
+
+    /// How many subscribers of other nodes a message would reach.
+    pub fn receivers_elsewhere(&self, news: &News) -> usize {
+        let view = self.view.load();
+        let audience = self.audience.get().filter(|_| !view.is_alone());
+        audience.map_or(0, |it| it.subscribers().receivers(&view, news))
     }
 
     /// Lets this node's subscribers have a message.

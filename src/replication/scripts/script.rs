@@ -36,6 +36,7 @@ use crate::commands::{Answer, Call, CommandError, Session};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
 use crate::peer::Request;
+use crate::replication::pubsub::monitors::ScriptLines;
 use crate::replication::{Coordinator, Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
@@ -292,12 +293,14 @@ impl Coordinator {
         draft: &mut Draft,
         note: &mut dyn FnMut(&Call, &Draft),
         news: &mut Vec<News>,
+        monitored: &mut ScriptLines,
     ) -> Answer {
         let mut publish = |message: News| {
             let count = self
                 .audience
                 .get()
-                .map_or(0, |audience| audience.count(&message));
+                .map_or(0, |audience| audience.count(&message))
+                .saturating_add(self.receivers_elsewhere(&message));
             news.push(message);
             count
         };
@@ -311,8 +314,10 @@ impl Coordinator {
         run.0.note_regions(draft.regions());
         let mut ran = |call: &Call, draft: &Draft| {
             run.0.note_regions(draft.regions());
-            if let Some(audience) = self.audience.get() {
-                audience.watch(draft.db(), call);
+            if let Some(audience) = self.audience.get()
+                && let Some(line) = audience.line_of_script(draft.db(), call)
+            {
+                monitored.push(line);
             }
             if draft.covers_all() {
                 self.note_use(draft.db(), call, draft.now());

@@ -8,6 +8,7 @@ use crate::commands::{Answer, Call, CommandError, events};
 use crate::model::{Delta, Draft};
 use crate::replica::{Commit, Demand};
 use crate::replication::pubsub::events::Noted;
+use crate::replication::pubsub::monitors::ScriptLines;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
 use crate::replication::{Coordinator, Task, WriteCommand};
@@ -103,6 +104,7 @@ impl Coordinator {
     pub(in crate::replication) fn discard(&self, noted: &mut Noted) {
         noted.events.clear();
         noted.news.clear();
+        noted.monitored = ScriptLines::default();
         while let Some((head, by)) = noted.offsets.pop() {
             self.toggle_offset(&head, by);
         }
@@ -117,6 +119,7 @@ impl Coordinator {
         Noted {
             events,
             news,
+            monitored,
             offsets,
             ..
         }: &mut Noted,
@@ -131,7 +134,7 @@ impl Coordinator {
             }
         };
         if script::is(call.spec) {
-            return self.run_held(call, draft, &mut note, news);
+            return self.run_held(call, draft, &mut note, news, monitored);
         }
         if !told && !self.may_note_nothing(call, draft) {
             return command(call, draft);

@@ -7,13 +7,18 @@
 //! requests. Under `maxmemory` all connections share a bound as well: from half of it on, requests wait behind any unread
 //! reply, and beyond all of it a connection is closed whose waiting requests exceed a megabyte.
 //!
-//! Small buffers are not counted, and add up over thousands of connections. So in a crowd, and while the
+//! Small buffers are not counted, and add up over thousands of connections. So when it is idle, in a crowd, and while the
 //! [headroom](HEADROOM) is tight, a connection keeps none between its batches. When that is exhausted a client that takes no replies is closed.
 
+use std::future::poll_fn;
 use std::io::ErrorKind;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use futures_util::stream::FuturesOrdered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
@@ -107,15 +112,15 @@ impl Connection {
             return Err(End::Gone);
         }
         self.count_buffers()?;
-        let room = self.release_buffers();
-        if self.input.capacity() - self.input.len() < room {
-            // What waits may have to be moved for that: it is not moved again before as much has come.
-            self.input.reserve(room.max(self.input.len()));
+        let is_frugal = self.server.clients.must_be_frugal();
+        if is_frugal {
+            self.release_buffers();
         }
-        let Exchange { unsent, at_end, .. } = &mut self.exchange;
-        let read = if unsent.is_empty() {
-            stream.read_buf(&mut self.input).await
+        let read = if self.exchange.unsent.is_empty() {
+            poll_fn(|context| self.poll_input(context, stream, is_frugal)).await
         } else {
+            self.make_room(is_frugal);
+            let Exchange { unsent, at_end, .. } = &mut self.exchange;
             let (mut reader, mut writer) = tokio::io::split(stream);
             let is_exhausted = HEADROOM.is_exhausted();
             tokio::select! {
@@ -144,17 +149,47 @@ impl Connection {
         Ok(())
     }
 
-    /// Frees the buffers that are empty if they are to be small; answers the bytes that a read is to make room for.
-    fn release_buffers(&mut self) -> usize {
-        if !self.server.clients.must_be_frugal() {
-            return READ_BYTES;
+    /// Reads what has come. An idle connection, or one of a crowd, has no buffers while it waits.
+    #[inline]
+    fn poll_input(
+        &mut self,
+        context: &mut Context<'_>,
+        stream: &mut Stream,
+        is_frugal: bool,
+    ) -> Poll<std::io::Result<usize>> {
+        self.make_room(is_frugal);
+        let read = pin!(stream.read_buf(&mut self.input)).poll(context);
+        if read.is_pending() && (is_frugal || self.client.is_idle.load(Ordering::Relaxed)) {
+            self.release_buffers();
         }
+        read
+    }
+
+    #[inline]
+    fn make_room(&mut self, is_frugal: bool) {
+        let room = if is_frugal {
+            FRUGAL_READ_BYTES
+        } else {
+            READ_BYTES
+        };
+        if self.input.capacity() - self.input.len() < room {
+            // What waits may have to be moved for that: it is not moved again before as much has come.
+            self.input.reserve(room.max(self.input.len()));
+        }
+    }
+
+    /// Frees the buffers that are empty.
+    fn release_buffers(&mut self) {
         let buffers = [&mut self.input, &mut self.output, &mut self.exchange.unsent];
         for buffer in buffers.into_iter().filter(|buffer| buffer.is_empty()) {
             *buffer = BytesMut::new();
         }
         self.ahead.shrink_to_fit();
-        FRUGAL_READ_BYTES
+        self.touched.shrink_to_fit();
+        self.queue.shrink_to(self.queue.len() * 2);
+        if self.waiting.is_empty() {
+            self.waiting = FuturesOrdered::new();
+        }
     }
 
     /// The client has taken no replies for a while. That ends it if no memory was free before, nor is now.
@@ -264,7 +299,7 @@ impl Connection {
             self.exchange
                 .unsent
                 .unsplit(self.output.split_to(place - written));
-            self.write_long(stream, protocol, &long).await?;
+            Box::pin(self.write_long(stream, protocol, &long)).await?;
             written = place;
         }
         let unsent = &mut self.exchange.unsent;
@@ -286,7 +321,7 @@ impl Connection {
             return Err(self.close_for_memory());
         }
         while !self.exchange.unsent.is_empty() && self.has_too_much_unread() {
-            self.go_on(stream).await?;
+            Box::pin(self.go_on(stream)).await?;
         }
         Ok(())
     }
@@ -386,7 +421,7 @@ impl Connection {
     }
 }
 
-/// The largest empty buffer that a connection keeps. An idle one would never notice that memory has become tight.
+/// The largest empty buffer that a connection keeps.
 fn kept_bytes() -> usize {
     if HEADROOM.is_limited() {
         COUNTED_BYTES

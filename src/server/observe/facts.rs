@@ -132,7 +132,7 @@ fn clients(server: &Server) -> ClientsFacts {
     };
     ClientsFacts {
         connected: server.clients.len() as u64,
-        max: server.settings.config().maxclients.into(),
+        max: server.clients.limit(&server.settings.config()) as u64,
         blocked: all.iter().filter(|client| client.blocked).count() as u64,
         awaited_keys: server.node().coordinator.waiters.queues().key_counts(),
         max_input_buffer: most(|client| client.query_buffer),

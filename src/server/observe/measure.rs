@@ -130,7 +130,7 @@ impl Server {
         page.whole(
             &m::CONNECTIONS_LIMIT,
             &[],
-            self.settings.config().maxclients.into(),
+            self.clients.limit(&self.settings.config()) as u64,
         );
         page.count(
             &m::CONNECTIONS_ACCEPTED,

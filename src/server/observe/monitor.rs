@@ -1,8 +1,8 @@
-//! MONITOR: commands as they come, shown to the clients that monitor this node.
+//! MONITOR: commands as they come, shown to the monitors of all nodes. One on `cluster-port` sees only its own node.
 //!
 //! A line is sent just before its command runs; the line of `EXEC` follows those of its commands,
-//! and a script's lines come from the node that runs it. As in Redis, administrative commands and
-//! secrets are hidden. Without monitors, the cost is one atomic load per command.
+//! and a script's lines come once it has taken effect. As in Redis, administrative commands and
+//! secrets are hidden. Without monitors, the cost is two atomic loads per command.
 
 use std::fmt::Write;
 
@@ -36,7 +36,8 @@ impl Server {
         } else {
             &session.addr
         };
-        self.pubsub.show(&line(self.now_us(), db, from, spec, args));
+        let line = line(self.now_us(), db, from, spec, args);
+        self.node().coordinator.show(&[line]);
     }
 }
 

@@ -113,6 +113,7 @@ impl Server {
         loop {
             sleep(PAUSE).await;
             self.pubsub.check_limits();
+            self.clients.wake_idle();
             self.sample().await;
         }
     }

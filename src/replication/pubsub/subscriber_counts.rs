@@ -1,0 +1,206 @@
+//! How many subscribers and monitors each node has. Every node keeps a copy, so that `PUBLISH` counts the receivers of the
+//! cluster without waiting, also in a script. `SUBSCRIBE` pays for that: its reply waits until the live peers know of it.
+//!
+//! Each peer is sent a numbered series of updates. One that finds a gap says so, and gets a new series with all counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::base::glob;
+use crate::base::id::NodeId;
+use crate::cluster::ClusterView;
+use crate::commands::core::session::Subscription;
+use crate::commands::node::pubsub::News;
+use crate::env::Env;
+use crate::peer::{CountUpdate, Request, Response, ServerRequest, Topic};
+
+/// An update ends at this size. Other nodes do not count a pattern that is longer.
+const UPDATE_BYTES: usize = 64 << 10;
+
+type Counts = BTreeMap<Topic, usize>;
+
+/// The counts of this node and of its peers.
+#[derive(Default)]
+pub struct SubscriberCounts {
+    own: Mutex<Own>,
+    peers: RwLock<BTreeMap<NodeId, Received>>,
+    /// Whether a peer may have monitors: every command asks.
+    is_monitored: AtomicBool,
+}
+
+#[derive(Default)]
+struct Own {
+    counts: Counts,
+    series: BTreeMap<NodeId, Series>,
+}
+
+/// The updates for one peer.
+struct Series {
+    id: u64,
+    sent: u64,
+    unsent: BTreeSet<Topic>,
+}
+
+#[derive(Default)]
+struct Received {
+    /// Series and number of the next update.
+    next: (u64, u64),
+    counts: Counts,
+}
+
+/// The topic of a subscription.
+pub fn topic(kind: Subscription, name: &Bytes) -> Topic {
+    match kind {
+        Subscription::Pattern => Topic::Pattern { glob: name.clone() },
+        kind => channel(kind == Subscription::Shard, name),
+    }
+}
+
+fn channel(is_shard: bool, name: &[u8]) -> Topic {
+    Topic::Channel {
+        hash: xxh3_64_with_seed(name, is_shard.into()),
+    }
+}
+
+fn weight(topic: &Topic) -> usize {
+    match topic {
+        Topic::Pattern { glob } => 16 + glob.len(),
+        _ => 16,
+    }
+}
+
+fn put(counts: &mut Counts, topic: Topic, count: usize) {
+    if count == 0 {
+        counts.remove(&topic);
+    } else {
+        counts.insert(topic, count);
+    }
+}
+
+impl SubscriberCounts {
+    /// Notes that a topic has gained or lost subscribers on this node.
+    pub fn change(&self, topic: Topic, by: isize) {
+        if weight(&topic) > UPDATE_BYTES {
+            return;
+        }
+        let mut own = self.own.lock();
+        for series in own.series.values_mut() {
+            series.unsent.insert(topic.clone());
+        }
+        let count = own.counts.get(&topic).copied().unwrap_or(0);
+        put(&mut own.counts, topic, count.saturating_add_signed(by));
+    }
+
+    /// Returns when a peer has all changes up to now, or cannot be reached.
+    pub async fn send(&self, env: &dyn Env, peer: NodeId) {
+        loop {
+            let (series, is_last, call) = {
+                // Under the lock, updates enter the link in the order of their numbers.
+                let mut own = self.own.lock();
+                let (update, is_last) = own.next_update(env, peer);
+                let series = update.series;
+                let request = Request::Server(ServerRequest::Subscribers { update });
+                (series, is_last, env.call(peer, &request))
+            };
+            match call.await {
+                Ok(Response::Number(0)) => self.own.lock().series.retain(|_, it| it.id != series),
+                Ok(Response::Number(_)) if !is_last => {}
+                _ => return,
+            }
+        }
+    }
+
+    /// Applies a peer's update; false if an earlier one is missing.
+    pub fn receive(&self, from: NodeId, update: CountUpdate) -> bool {
+        let mut peers = self.peers.write();
+        let known = peers.entry(from).or_default();
+        if update.number == 0 {
+            known.counts.clear();
+        } else if known.next != (update.series, update.number) {
+            return false;
+        }
+        known.next = (update.series, update.number + 1);
+        for (mut topic, count) in update.counts {
+            if let Topic::Pattern { glob } = &mut topic {
+                // Or it would keep the link's read buffer alive.
+                *glob = Bytes::copy_from_slice(glob);
+            }
+            put(&mut known.counts, topic, count);
+        }
+        if known.counts.contains_key(&Topic::Commands) {
+            self.is_monitored.store(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    /// Drops what is kept for peers that have gone. Call it regularly.
+    pub fn prune(&self, view: &ClusterView) {
+        self.own.lock().series.retain(|peer, _| view.is_live(*peer));
+        let mut peers = self.peers.write();
+        peers.retain(|peer, _| view.nodes.contains_key(peer));
+        let is_monitored = peers
+            .iter()
+            .any(|(peer, it)| view.is_live(*peer) && it.counts.contains_key(&Topic::Commands));
+        self.is_monitored.store(is_monitored, Ordering::Relaxed);
+    }
+
+    /// How many subscriptions of live peers a message fits.
+    pub fn receivers(&self, view: &ClusterView, news: &News) -> usize {
+        let named = channel(news.shard, &news.channel);
+        let fits = |topic: &Topic| {
+            !news.shard
+                && matches!(topic, Topic::Pattern { glob } if glob::matches(glob, &news.channel))
+        };
+        let peers = self.peers.read();
+        let live = peers.iter().filter(|(peer, _)| view.is_live(**peer));
+        live.flat_map(|(_, it)| {
+            let patterns = it.counts.range(Topic::Pattern { glob: Bytes::new() }..);
+            patterns
+                .filter(|(topic, _)| fits(topic))
+                .chain(it.counts.get_key_value(&named))
+        })
+        .fold(0, |sum, (_, count)| count.saturating_add(sum))
+    }
+
+    /// Whether a peer may have monitors.
+    #[inline]
+    pub fn is_monitored(&self) -> bool {
+        self.is_monitored.load(Ordering::Relaxed)
+    }
+
+    /// Whether this peer has monitors.
+    pub fn is_monitored_by(&self, peer: NodeId) -> bool {
+        let has_monitors = |it: &Received| it.counts.contains_key(&Topic::Commands);
+        self.is_monitored() && self.peers.read().get(&peer).is_some_and(has_monitors)
+    }
+}
+
+impl Own {
+    /// The next update for a peer, and whether nothing is left after it.
+    fn next_update(&mut self, env: &dyn Env, peer: NodeId) -> (CountUpdate, bool) {
+        let series = self.series.entry(peer).or_insert_with(|| Series {
+            id: env.random(),
+            sent: 0,
+            unsent: self.counts.keys().cloned().collect(),
+        });
+        let (mut counts, mut bytes) = (Vec::new(), 0);
+        while bytes < UPDATE_BYTES
+            && let Some(topic) = series.unsent.pop_first()
+        {
+            bytes += weight(&topic);
+            let count = self.counts.get(&topic).copied().unwrap_or(0);
+            counts.push((topic, count));
+        }
+        let update = CountUpdate {
+            series: series.id,
+            number: series.sent,
+            counts,
+        };
+        series.sent += 1;
+        (update, series.unsent.is_empty())
+    }
+}
