@@ -33,6 +33,7 @@ mod links;
 mod memory;
 mod mistakes;
 mod moving;
+mod one_redis;
 mod one_step;
 mod operate;
 mod order;
