@@ -455,7 +455,8 @@ impl LayoutChanges {
         }
         // A member that was removed loses its places without being asked for it again.
         let is_sure = matches!(wish, Wish::Remove(_) | Wish::RemoveAll(_));
-        let subjects = self.decide(|next| {
+        let commits = commit && (!is_sure || self.check_informed().is_ok());
+        let proposed = self.decide(|next| {
             next.settle_on(next.settled());
             let subjects = self.note_wish(next, wish)?;
             let has_owners = |wishes: &[Subject]| {
@@ -463,18 +464,17 @@ impl LayoutChanges {
                 planned.members().iter().any(|member| member.weight > 0)
             };
             // A removal takes effect alone. What else is staged may be waiting for that very member.
-            if has_owners(&next.staged()) || is_sure && has_owners(&subjects) {
-                Ok(subjects)
-            } else {
-                Err(LayoutError::NoOwnersLeft)
+            if !(has_owners(&next.staged()) || is_sure && has_owners(&subjects)) {
+                return Err(LayoutError::NoOwnersLeft);
             }
+            // In the same decision, or a replaced member's removal could begin by itself first.
+            Ok(if commits && !subjects.is_empty() {
+                propose(next, &subjects)
+            } else {
+                Ok(())
+            })
         })?;
-        if commit && !subjects.is_empty() {
-            self.commit(&subjects)
-                .or_else(|why| if is_sure { Ok(()) } else { Err(why) })
-        } else {
-            Ok(())
-        }
+        if is_sure { Ok(()) } else { proposed }
     }
 
     /// The membership that `wish` would produce, and the parts of the next layout that it concerns.
@@ -488,19 +488,7 @@ impl LayoutChanges {
     /// Has what was staged happen: all of it, or what these are about.
     pub fn commit(self: &Arc<Self>, subjects: &[Subject]) -> Result<(), LayoutError> {
         self.check_informed()?;
-        self.decide(|next| {
-            let mut wanted = next.staged();
-            wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
-            if !wanted.is_empty() {
-                let proposed = next.propose(&wanted)?;
-                log_proposal(&proposed);
-                Ok(())
-            } else if subjects.is_empty() {
-                Err(LayoutError::NothingStaged)
-            } else {
-                Ok(())
-            }
-        })
+        self.decide(|next| propose(next, subjects))
     }
 
     /// Takes back what was staged.
@@ -667,6 +655,19 @@ impl LayoutChanges {
         let own = membership.members.get(&self.core.me);
         own.is_some_and(|own| membership.state_of(own) == MemberState::Leaving)
     }
+}
+
+/// Begins the staged changes that `subjects` name, or all if there are none.
+fn propose(next: &mut Membership, subjects: &[Subject]) -> Result<(), LayoutError> {
+    let mut wanted = next.staged();
+    wanted.retain(|at| subjects.is_empty() || subjects.contains(at));
+    if !wanted.is_empty() {
+        let proposed = next.propose(&wanted)?;
+        log_proposal(&proposed);
+    } else if subjects.is_empty() {
+        return Err(LayoutError::NothingStaged);
+    }
+    Ok(())
 }
 
 fn log_proposal(next: &Layout) {
