@@ -41,6 +41,8 @@ use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 const READ_BYTES: usize = 16 * 1024;
 /// Bytes that a read makes room for while buffers are to be small.
 const FRUGAL_READ_BYTES: usize = 2 * 1024;
+/// Bytes that a read makes room for when a crowd is short of memory: all of it may wait for a turn with such a buffer.
+const LEAST_READ_BYTES: usize = 256;
 /// Bytes of replies that a client may leave unread while its requests are run on, if no limit is set.
 const MOST_UNREAD: usize = 16 << 20;
 /// Replies up to this size fall under no limit, as in Redis: however small the limit is, it can be set right again.
@@ -167,10 +169,15 @@ impl Connection {
 
     #[inline]
     fn make_room(&mut self, is_frugal: bool) {
-        let room = if is_frugal {
-            FRUGAL_READ_BYTES
-        } else {
+        let room = if !is_frugal {
             READ_BYTES
+        } else if self.decoder.held() < FRUGAL_READ_BYTES
+            && self.server.clients.is_crowded()
+            && HEADROOM.is_tight()
+        {
+            LEAST_READ_BYTES
+        } else {
+            FRUGAL_READ_BYTES
         };
         if self.input.capacity() - self.input.len() < room {
             // What waits may have to be moved for that: it is not moved again before as much has come.
