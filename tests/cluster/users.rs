@@ -305,7 +305,10 @@ fn a_start_without_the_default_for_channels_edits_no_line() {
 fn a_node_that_starts_without_its_password_says_so() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node", &["--requirepass", "old"]);
-    node.serve().terminate();
+    // NOAUTH comes before the store is open.
+    node.serve();
+    eventually("it has started", || node.log().contains("Ready to accept"));
+    node.terminate();
     assert!(!node.log().contains("its clients need no password"));
     node.words.clear();
     assert!(node.serve().log().contains("its clients need no password"));
