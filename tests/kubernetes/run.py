@@ -7,6 +7,7 @@ It needs root, iproute2, iptables, openssl and micromamba. Logs are left in targ
 import os
 import pathlib
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -29,6 +30,7 @@ def isolate(binary: pathlib.Path) -> int:
     """Starts this program again in new namespaces. All its processes, mounts and networks end with it."""
     if not (TOOLS / "bin/helm").exists():
         shell(f"micromamba create --quiet --yes --prefix {TOOLS} --channel conda-forge {PACKAGES}")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     shutil.rmtree(LOGS, ignore_errors=True)
     LOGS.mkdir()
     with tempfile.TemporaryDirectory(prefix="redynamo-kubernetes-") as directory:

@@ -88,7 +88,7 @@ class Release:
         until("the Service answers", lambda: self.ask("PING") == ["+PONG"])
 
     def fill(self) -> None:
-        assert self.ask("MSET " + " ".join(f"{key} {key}" for key in KEYS)) == ["+OK"]
+        until("the first write", lambda: self.ask("MSET " + " ".join(f"{key} {key}" for key in KEYS)) == ["+OK"])
 
     def holds_all(self, count: int) -> None:
         self.settles(count)
@@ -132,8 +132,8 @@ class Release:
 def starts_cold_in_three_zones(shop: Release) -> None:
     shell("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
     shop.follow("Install")
-    shop.settles(3)
     shop.fill()
+    shop.holds_all(3)
     assert sorted(node["zone"] for node in shop.layout()["nodes"]) == ["a", "b", "c"]
     assert shop.exchange(shop.service, 6379, "GET a\r\nQUIT\r\n").startswith("-NOAUTH")
     assert shop.ask("CONFIG GET maxmemory")[1] == str(768 << 20)
