@@ -134,6 +134,10 @@ impl HeldLeases {
 
     /// Until when enough leases hold. With this node their owners must meet each quorum of a write, and each of a claim.
     fn until_ms(&self, view: &ClusterView, region: Region) -> u64 {
+        // It may lack the rows of a step that has committed.
+        if self.core.replica.committer().has_failed() {
+            return 0;
+        }
         let owners = view.ring.owner_count(region);
         let write = self.write_of(region).clamp(1, owners.max(1));
         let needed = owners.saturating_sub(write).max(write - 1).max(1);
