@@ -21,7 +21,7 @@ use super::lost_copies::Healing;
 use super::quorum::to_meet_all;
 use super::read::Asking;
 use super::repair::throttle::Work;
-use super::step::{entry, takeover};
+use super::step::{entry, leftovers, takeover};
 use super::write::fan_out::Nodes;
 use super::{Coordinator, Task, arguments};
 use crate::base::id::{Db, NodeId, Partition, Region};
@@ -180,6 +180,7 @@ impl Coordinator {
             .then(|| takeover::term_or_begin(self, region))
         {
             Some(None) => return Ok(()),
+            None if leftovers::are_in(self, view, region) => return Ok(()),
             term => term.flatten().map(|term| (region, term)),
         };
         let replica = self.replica.clone();

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::step::{entry, resend};
+use super::step::{entry, leftovers, resend};
 use super::trace::{self, Step};
 use super::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 use crate::base::id::Db;
@@ -88,8 +88,13 @@ impl Coordinator {
     /// Starts a command whose keys all lie in `region` and are not too long.
     pub(super) fn start_in(self: &Arc<Self>, region: Region, mut task: Task) -> Started {
         let view = self.view.load();
-        if view.has_steps() && entry::has_to_follow(self, &view, region, &task) {
-            return entry::follow(self, task);
+        if view.has_steps() || leftovers::may_exist(self, &view) {
+            if entry::has_to_follow(self, &view, region, &task) {
+                return entry::follow(self, task);
+            }
+            if leftovers::hold_up(self, &view, &task) {
+                return leftovers::wait(self, task, move |this, task| this.start_in(region, task));
+            }
         }
         match self.onwards_in(&view, region, &task) {
             Onwards::Here => {

@@ -8,11 +8,13 @@ use futures_util::future::{join, join_all};
 use redynamo::base::id::{Db, Region};
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::lua::Program;
+use redynamo::node::Wish;
 use redynamo::replication::scripts::script;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
 use redynamo::sim::{SimConfig, World, check};
+use redynamo::storage::SyncPolicy;
 use tokio::time::sleep;
 
 use super::scenarios::{config, coordinated_by, send, started};
@@ -329,6 +331,110 @@ fn a_key_that_was_found_expired_does_not_return_with_a_slower_clock() {
                     "{nodes} nodes, {how:?}"
                 );
             }
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn a_coordinator_whose_disk_fails_during_a_step_holds_no_leases() {
+    for after_ms in 0..8 {
+        simulate(async move {
+            let world = &cluster(3).await;
+            let (node, _) = world.node(0).unwrap();
+            let region = node.coordinator.region_of(Db(0), b"k");
+            assert_eq!(send(world, 0, "INCR k").await, Reply::Int(1));
+            for _ in 0..10 {
+                send(world, 0, "GET k").await;
+                sleep(Duration::from_millis(20)).await;
+            }
+            assert!(node.coordinator.leases.hold(region));
+            let failing = async {
+                sleep(Duration::from_millis(after_ms)).await;
+                world.break_disk(0);
+                while !node.replica().committer().has_failed() {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                assert!(!node.coordinator.leases.hold(region));
+            };
+            let counting = async {
+                for _ in 0..10 {
+                    if let Reply::Int(count) = send(world, 0, "INCR k").await {
+                        let read = send(world, 0, "GET k").await;
+                        assert!(
+                            read.is_error() || read == Reply::Bulk(count.to_string().into()),
+                            "{read:?}"
+                        );
+                    }
+                }
+            };
+            tokio::time::timeout(LONG * 10, join(failing, counting))
+                .await
+                .unwrap();
+            world.end();
+        });
+    }
+}
+
+#[test]
+fn a_node_whose_disk_has_failed_forwards_writes_under_a_new_term() {
+    simulate(async {
+        let world = &cluster(3).await;
+        world.break_disk(2);
+        assert_eq!(send(world, 0, "INCR k").await, Reply::Int(1));
+        world.crash(0, Crash::Kill);
+        world.start(0);
+        sleep(LONG).await;
+        assert_eq!(send(world, 0, "INCR k").await, Reply::Int(2));
+        assert_eq!(send(world, 2, "INCR k").await, Reply::Int(3));
+        world.end();
+    });
+}
+
+#[test]
+fn steps_stay_exact_while_the_last_other_member_leaves() {
+    for seed in 0..4 {
+        simulate(async move {
+            let world = &started(
+                SimConfig {
+                    spread: false,
+                    sync: SyncPolicy::Always,
+                    ..config(2, 1, 4)
+                },
+                seed,
+            )
+            .await;
+            let (node, keys) = (
+                &world.node(0).unwrap().0,
+                &Vec::from_iter((0..6).map(|n| format!("key{n}"))),
+            );
+            set_all(world, 0, keys, 0).await;
+            sleep(LONG).await;
+            node.layout.wish(&Wish::Leave(world.id(1)), true).unwrap();
+            let client = |number: usize| async move {
+                let (mut counts, mut rounds_alone) = (Vec::new(), 0);
+                while rounds_alone < 3 {
+                    sleep(Duration::from_millis(1 + world.below(10))).await;
+                    if number < 2 {
+                        set_all(world, 0, keys, world.below(1_000) as usize).await;
+                        assert_all_equal(world, 0, keys).await;
+                    } else {
+                        match send(world, 0, "INCR n").await {
+                            Reply::Int(count) => counts.push(count),
+                            reply => panic!("{reply:?}"),
+                        }
+                    }
+                    rounds_alone += usize::from(node.coordinator.view.load().is_sole_everywhere());
+                }
+                counts
+            };
+            let clients = tokio::time::timeout(LONG * 3, join_all((0..8).map(client)));
+            let mut counts = clients.await.unwrap().concat();
+            counts.sort_unstable();
+            assert!(
+                counts.iter().zip(1..).all(|(count, right)| *count == right),
+                "seed {seed}: a number is missing or was given twice"
+            );
             world.end();
         });
     }

@@ -19,6 +19,7 @@ use crate::model::KeySet;
 use crate::replica::{Demand, StepScope};
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
+use crate::replication::step::leftovers;
 use crate::replication::trace::{self, Step};
 use crate::replication::{Coordinator, Finished, Started, Task, WriteCommand};
 
@@ -43,6 +44,11 @@ impl Coordinator {
         let view = self.view.load();
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
+        }
+        if leftovers::hold_up(self, &view, &task) {
+            return leftovers::wait(self, task, move |this, task| {
+                this.start_step(task, mode, otherwise)
+            });
         }
         let calls = transaction::calls_of(&task);
         let Some(regions) = self.named_regions(&calls) else {
@@ -120,7 +126,14 @@ impl Coordinator {
         Started::Later(Box::pin(async move {
             match this.finish(started).await {
                 finished if is_no_step(finished.outcome, is_command) => {
-                    this.finish(otherwise(task)).await
+                    // The last other member may have left meanwhile.
+                    let is_sole = this.view.load().is_sole_everywhere();
+                    this.finish(if is_sole {
+                        this.start_step(task, mode, otherwise)
+                    } else {
+                        otherwise(task)
+                    })
+                    .await
                 }
                 finished => finished,
             }

@@ -526,7 +526,7 @@ impl Rerouted {
     }
 
     /// Each turn has a reference to the table.
-    fn is_in_use(&self) -> bool {
+    pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.last) > 1
     }
 

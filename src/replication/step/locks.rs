@@ -124,6 +124,16 @@ impl Locks {
         }
     }
 
+    /// Whether any key is held, waited for or in doubt.
+    pub fn is_in_use(&self) -> bool {
+        self.is_in_use.load(Ordering::SeqCst)
+    }
+
+    /// Whether any key is held.
+    pub fn has_holders(&self) -> bool {
+        self.table.lock().guards > 0
+    }
+
     /// Locks keys that nobody holds or waits for.
     pub fn try_lock(self: &Arc<Self>, keys: &[KeyId], mode: Mode) -> Option<Guard> {
         self.with(|table| {

@@ -21,6 +21,7 @@
 //! | [`takeover`] | a new coordinator decides what its predecessors have left open |
 //! | [`verdict`] | any node finds the outcome of a step |
 //! | [`resend`] | a forwarded command is done once, even if its coordinator dies |
+//! | [`leftovers`] | open steps end before a node goes on without steps |
 //! | [`calls`] | sends the requests of all these |
 //!
 //! Single commands of one region with a weak quorum or through stand-ins, and clusters with a node of 0.2.0, take the
@@ -32,6 +33,7 @@ mod ballot;
 mod calls;
 pub(super) mod entry;
 pub(super) mod flush;
+pub(super) mod leftovers;
 pub(super) mod locks;
 mod participant;
 mod remote_rows;
@@ -43,7 +45,7 @@ pub mod takeover;
 pub mod verdict;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::time::{Duration, Instant};
 
@@ -72,6 +74,7 @@ pub struct StepTables {
     known_scripts: round::KnownScripts,
     spanning_scripts: across::SpanningScripts,
     rerouted: entry::Rerouted,
+    may_have_leftovers: AtomicBool,
 }
 
 impl StepTables {
@@ -87,6 +90,7 @@ impl StepTables {
             known_scripts: Default::default(),
             spanning_scripts: Default::default(),
             rerouted: Default::default(),
+            may_have_leftovers: true.into(),
         }
     }
 
@@ -98,6 +102,9 @@ impl StepTables {
     /// Gives up the regions that this node no longer coordinates.
     pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
         self.fences.follow(old, new);
+        if !old.is_sole_everywhere() && !new.has_steps() {
+            self.may_have_leftovers.store(true, Ordering::SeqCst);
+        }
     }
 
     /// Whether keys are locked here until the outcome of this intent is known.

@@ -179,10 +179,19 @@ pub(super) async fn await_own_fence(
 /// Waits until the rows of these regions have all committed steps of earlier terms, where this node can see to that.
 /// Returns `false` if that has not happened in time.
 pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
+    let deadline = Instant::now() + coordinator.timeout * TIMEOUTS;
+    while regions
+        .iter()
+        .any(|region| super::leftovers::are_in(coordinator, &coordinator.view.load(), *region))
+    {
+        if is_overdue(coordinator, deadline) {
+            return false;
+        }
+        sleep(PAUSE).await;
+    }
     if !coordinator.view.load().has_steps() {
         return true;
     }
-    let deadline = Instant::now() + coordinator.timeout * TIMEOUTS;
     regions
         .iter()
         .for_each(|region| _ = term_or_begin(coordinator, *region));

@@ -1,0 +1,89 @@
+//! A node that is left alone, or meets a node of 0.2.0, changes rows without key locks. Commands first wait for the steps that
+//! were open by then, whose deltas build on the rows as they were. See rule 16 (one step).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tokio::time::{Instant, sleep};
+
+use super::entry::{self, LOCKED};
+use super::locks::KeyIds;
+use super::{PAUSE, is_overdue};
+use crate::base::id::{Db, Region};
+use crate::cluster::ClusterView;
+use crate::model::intent::Intent;
+use crate::replication::scripts::{script, transaction};
+use crate::replication::{Coordinator, Started, Task};
+
+/// Whether there may be steps from before a view without them.
+#[inline]
+pub fn may_exist(coordinator: &Coordinator, view: &ClusterView) -> bool {
+    !view.has_steps() && coordinator.steps.may_have_leftovers.load(Ordering::SeqCst)
+}
+
+/// Whether a task has to wait for such a step.
+#[inline]
+pub fn hold_up(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
+    may_exist(coordinator, view) && task.db != Db::OWN && concern_task(coordinator, view, task)
+}
+
+/// Whether such a step may change a region.
+pub fn are_in(coordinator: &Coordinator, view: &ClusterView, region: Region) -> bool {
+    may_exist(coordinator, view)
+        && (concern(coordinator, view, |it| it == region)
+            || coordinator.steps.locks.has_doubts_in(region))
+}
+
+/// Starts a task when it is no longer [held up](hold_up).
+pub fn wait(
+    coordinator: &Arc<Coordinator>,
+    mut task: Task,
+    start: impl FnOnce(&Arc<Coordinator>, Task) -> Started + Send + 'static,
+) -> Started {
+    task.is_followed = false;
+    let (coordinator, deadline) = (
+        coordinator.clone(),
+        task.deadline(coordinator, Instant::now()),
+    );
+    Started::Later(Box::pin(async move {
+        while hold_up(&coordinator, &coordinator.view.load(), &task) {
+            if is_overdue(&coordinator, deadline) {
+                return entry::timed_out(&task, LOCKED);
+            }
+            sleep(PAUSE).await;
+        }
+        coordinator.finish(start(&coordinator, task)).await
+    }))
+}
+
+fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
+    let (locks, partitions) = (&coordinator.steps.locks, coordinator.replica.partitions());
+    if script::is(task.spec) || transaction::has_scripts(task) {
+        return concern(coordinator, view, |_| true) || locks.is_in_use();
+    }
+    let keys: KeyIds = entry::key_ids(task);
+    concern(coordinator, view, |region| {
+        keys.iter().any(|key| key.region(partitions) == region)
+    }) || locks.is_busy(|| keys)
+}
+
+/// Whether a step still runs here, or these regions have an intent whose keys are not locked yet. Notes if nothing is left.
+fn concern(
+    coordinator: &Coordinator,
+    view: &ClusterView,
+    is_meant: impl Fn(Region) -> bool,
+) -> bool {
+    let steps = &coordinator.steps;
+    // In this order, since a step stores its intent or is rerouted before it releases its locks.
+    let (is_running, has_locks) = (steps.locks.has_holders(), steps.locks.is_in_use());
+    let mut intents = coordinator.replica.intents().all();
+    // Beside other nodes, writes are unfenced now, and merge with what other coordinators have left.
+    intents.retain(|intent| view.is_sole_everywhere() && intent.id.is_fenced());
+    if !has_locks && intents.is_empty() && !steps.rerouted.is_in_use() {
+        steps.may_have_leftovers.store(false, Ordering::SeqCst);
+    }
+    let is_open = |intent: &Arc<Intent>| {
+        !steps.awaits(intent) && intent.parts().any(|part| is_meant(part.region))
+    };
+    is_running || intents.iter().any(is_open)
+}
