@@ -28,6 +28,8 @@ const LARGEST_SEGMENT: u64 = 64 * MIB;
 const SEGMENTS: u64 = 8;
 /// Bytes of `maxmemory` that each client needs: about twice what one takes that waits for its turn.
 const CLIENT_BYTES: u64 = 12 << 10;
+/// Bytes that cached rows leave free for each client: idle ones may all wake faster than the cache can shrink.
+const WAKING_BYTES: u64 = 3 << 10;
 /// How often the watch looks.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -153,7 +155,8 @@ impl Server {
             self.clients.buffers.set_limit(shares.part(8));
             let node = self.node();
             let env = node.coordinator.env.clone();
-            blocking(&*env, move || fit(&node, &shares)).await;
+            let for_clients = self.clients.len() as u64 * WAKING_BYTES;
+            blocking(&*env, move || fit(&node, &shares, for_clients)).await;
             sleep(LOOK).await;
         }
     }
@@ -161,7 +164,7 @@ impl Server {
 
 /// Gives back free pages, cached rows and at last indexes if the process takes too much, and lets them grow again if it
 /// does not. Blocks.
-fn fit(node: &Node, shares: &MemoryShares) {
+fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     let replica = node.replica();
     let in_flight = replica.pages().budget().used() as u64;
     let resident = || system::resident().saturating_sub(if shares.is_set { 0 } else { in_flight });
@@ -169,7 +172,7 @@ fn fit(node: &Node, shares: &MemoryShares) {
         system::purge();
     }
     let capacity = replica.cache_capacity();
-    let next = shares.next_rows(capacity, replica.cache_bytes(), resident());
+    let next = shares.next_rows(capacity, replica.cache_bytes(), resident() + for_clients);
     if next != capacity {
         replica.set_cache_bytes(next);
     }
