@@ -179,6 +179,8 @@ fn publish_counts_the_receivers_of_all_nodes_and_waits_for_none() {
         ("UNSUBSCRIBE", [1, 1]),
         ("RESET", [0, 0]),
     ] {
+        // Its question follows the earlier messages, which a new subscription would get while they are on their way.
+        wire.say("PUBSUB NUMPAT");
         listener.say(line);
         for (command, count) in ["PUBLISH", "SPUBLISH"].into_iter().zip(expected) {
             assert_eq!(wire.call(&[command, "news", "m"]).int(), count, "{line}");
