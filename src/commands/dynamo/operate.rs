@@ -69,7 +69,7 @@ pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handle
     .flags(Flags::ADMIN);
 pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
-        "Begins to restore a backup; ANEW also brings back keys deleted since, REPLACE rolls keys back, USERS rolls users back, PARTIAL accepts missing or damaged files.",
+        "Begins to restore a backup; ANEW adds deleted keys, REPLACE and USERS roll back, PARTIAL accepts missing files.",
         SINCE,
         "O(N), N the number of rows, in the background",
     )
