@@ -1,7 +1,7 @@
 //! The store on disk: a write-ahead log, rows in memory in front of sorted tables, and a thread that flushes them.
 //!
 //! ```text
-//! write ─▶ the WAL: one frame of a segment ─▶ memtable of that segment
+//! write ─▶ the WAL: one frame of a segment ─▶ memtable of that segment, by the sort thread
 //!                                                │ segment full: sealed, a new one begins
 //!                                                ▼
 //!                            flush thread: segment synced ─▶ rows, sorted ─▶ tables (synced) ─▶ memtable dropped, segment deleted
@@ -19,6 +19,7 @@
 //! - After a failed append, sync or ingestion the store takes no more writes until reopened, and reads go on.
 
 mod layers;
+mod sorting;
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,10 +33,11 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use self::layers::{FrozenLayers, Layers, Merged, MergedBack};
+use self::sorting::Unsorted;
 use super::blobs::BlobFiles;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
-use super::memtable::{Memtable, Row, Rows};
+use super::memtable::{Memtable, Rows};
 use super::room::Room;
 use super::segment;
 use super::staged::{self, Stage, StagedFile};
@@ -58,7 +60,7 @@ const MANY_REMOVED: usize = 10_000;
 /// How often the flush thread checks whether merging has caught up.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A [`Store`] in a data directory, with its flush and merge threads.
+/// A [`Store`] in a data directory, with its sort, flush and merge threads.
 pub struct DiskStore {
     shared: Arc<Shared>,
     blobs: Arc<BlobFiles>,
@@ -73,7 +75,9 @@ struct Shared {
     path: PathBuf,
     tables: Tables,
     wal: Wal,
+    /// Read its active memtable through [`Shared::sorted`].
     rows: RwLock<Layers>,
+    unsorted: Unsorted,
     /// Size at which a segment is full, as there is room.
     segment_bytes: AtomicU64,
     /// When a segment was full last.
@@ -96,6 +100,9 @@ impl DiskStore {
             .map_err(OpenError::io(path))?;
         store
             .spawn("redynamo-merge", Shared::merge)
+            .map_err(OpenError::io(path))?;
+        store
+            .spawn("redynamo-sort", Shared::sort_loop)
             .map_err(OpenError::io(path))?;
         if aside::exists(path).map_err(OpenError::io(path))? {
             store.begin_refill()?;
@@ -141,6 +148,7 @@ impl DiskStore {
                 staged: None,
                 sealed,
             }),
+            unsorted: Unsorted::default(),
             segment_bytes: AtomicU64::new(0),
             sealed_at: Mutex::new(Instant::now()),
             options: DiskOptions {
@@ -185,7 +193,7 @@ impl Store for DiskStore {
         if key.is_empty() || key.len() > MAX_ROW_KEY_BYTES || key == RESERVED_KEY {
             return Ok(None);
         }
-        let known = self.shared.rows.read().get(space, key);
+        let known = self.shared.sorted().get(space, key);
         known.map_or_else(|| self.shared.tables.get(space, key), Ok)
     }
 
@@ -237,7 +245,7 @@ impl Store for DiskStore {
     }
 
     fn freeze(&self, space: Space) -> Result<Arc<dyn Frozen>, StoreError> {
-        let layers = self.shared.rows.read();
+        let layers = self.shared.sorted();
         let tables = self.shared.tables.freeze(space);
         Ok(Arc::new(FrozenLayers::new(space, &layers, tables)))
     }
@@ -351,6 +359,7 @@ impl Drop for DiskStore {
     fn drop(&mut self) {
         *self.shared.stopping.lock() = true;
         self.shared.work.notify_all();
+        self.shared.unsorted.enough.notify_all();
         self.threads.drain(..).for_each(|thread| {
             let _ = thread.join();
         });
@@ -372,8 +381,7 @@ impl Shared {
         if self.is_full(&writer) {
             self.seal(&mut writer)?;
         }
-        let written = self.log(&mut writer, batch)?;
-        self.rows.write().active.put_all(written);
+        self.sort_later(self.log(&mut writer, batch)?);
         Ok(())
     }
 
@@ -385,24 +393,21 @@ impl Shared {
             self.seal(&mut writer)?;
         }
         batch.insert(0, file.mention());
-        let written = self.log(&mut writer, &batch)?;
+        let (rows, mut written) = (self.log(&mut writer, &batch)?, Vec::new());
+        segment::read_rows(&rows, |space, row| written.push((space, row)))
+            .map_err(|e| self.fail(format!("the journal's rows: {e}")))?;
         self.wal.count_staged(&mut writer, file.bytes);
         file.memtable.put_all(written.into_iter().skip(1));
-        let mut layers = self.rows.write();
+        let mut layers = self.sorted_mut();
         (layers.active, layers.staged) = (file.memtable, Some(file.number));
         Ok(())
     }
 
     /// Writes a frame, and answers its rows.
-    fn log(&self, writer: &mut Writer, batch: &[Change]) -> Result<Vec<(Space, Row)>, StoreError> {
-        let rows = self
-            .wal
+    fn log(&self, writer: &mut Writer, batch: &[Change]) -> Result<Bytes, StoreError> {
+        self.wal
             .append(writer, batch)
-            .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))?;
-        let mut written = Vec::with_capacity(batch.len());
-        segment::read_rows(&rows, |space, row| written.push((space, row)))
-            .map_err(|e| self.fail(format!("the journal's rows: {e}")))?;
-        Ok(written)
+            .map_err(|e| self.fail(format!("the journal cannot be written: {e}")))
     }
 
     /// A staged batch fills up to two segments at once. Its writer waits for flushes, so that the others do not have to.
@@ -437,7 +442,7 @@ impl Shared {
             .wal
             .rotate(writer)
             .map_err(|e| self.fail(format!("the journal cannot go on: {e}")))?;
-        let mut layers = self.rows.write();
+        let mut layers = self.sorted_mut();
         let memtable = Arc::new(std::mem::take(&mut layers.active));
         let staged = layers.staged.take();
         layers.sealed.push(Arc::new(Sealed {
@@ -462,7 +467,7 @@ impl Shared {
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
         let none = !to.is_empty() && from >= to;
         let (layers, snapshot) = {
-            let rows = self.rows.read();
+            let rows = self.sorted();
             (
                 if none {
                     Vec::new()
@@ -484,7 +489,7 @@ impl Shared {
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
         let none = !to.is_empty() && from >= to;
         let (layers, snapshot) = {
-            let rows = self.rows.read();
+            let rows = self.sorted();
             (
                 if none {
                     Vec::new()
@@ -589,7 +594,7 @@ impl Shared {
     fn seal_what_removes_much(&self) {
         let removes_much = Space::ALL.into_iter().any(|space| {
             let (rows, count) = {
-                let layers = self.rows.read();
+                let layers = self.sorted();
                 (
                     layers.active.range(space, b"", b""),
                     layers.active.rows(space),
@@ -609,7 +614,7 @@ impl Shared {
     /// soon; on an idle node it never would be.
     fn seal_what_was_removed(&self) {
         let (rows, count) = {
-            let layers = self.rows.read();
+            let layers = self.sorted();
             (
                 layers.active.range(Space::Data, b"", b""),
                 layers.active.rows(Space::Data),

@@ -13,8 +13,7 @@
 //! half a million rows) and reads them at leisure, and a writer that comes by meanwhile copies the group's list and the leaf.
 //! So a range is one state of the rows, costs little more than what is read of it, and nobody waits for its end.
 //!
-//! Order does not wait for the flush. The tree is 5 % of a pipelined `SET`, most of it waiting for memory, and a hash index
-//! for point reads would wait as well; any `SCAN`, sync or sweep would then have to sort first.
+//! Order does not wait for the flush, or any `SCAN`, sync or sweep would have to sort a whole segment first. See `disk/sorting.rs`.
 
 mod branch;
 mod guide;

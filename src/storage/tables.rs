@@ -347,7 +347,7 @@ fn ingest(
     }
     manifest::check_runs(tree)?;
     let mut ingestion = tree.start_ingestion()?;
-    for row in rows {
+    for (at, row) in rows.enumerate() {
         if row.key() > &RESERVED_KEY[..]
             && let Some(reserved) = reserved.take()
         {
@@ -355,6 +355,9 @@ fn ingest(
         }
         match row.value() {
             Some(value) => ingestion.write(row.key_bytes(), value)?,
+            // A row that came and went since the last flush needs no marker. The first is written anyway: a flush
+            // that is repeated after a crash must sync the list of tables.
+            None if at > 0 && matches!(tree.contains_key(row.key()), Ok(false)) => {}
             None => ingestion.write_tombstone(row.key_bytes())?,
         }
     }

@@ -404,6 +404,31 @@ fn a_segment_that_cannot_be_synced_is_not_flushed_and_not_at_a_second_attempt() 
 }
 
 #[test]
+fn rows_that_came_and_went_between_two_flushes_leave_nothing_in_the_tables() {
+    let tmp = tempfile::tempdir().unwrap();
+    let store = with_large_segments(tmp.path());
+    let flush = || {
+        store.begin_flush();
+        flushed(&store);
+        store.shared.tables.usage(store.shared.room()).disk_bytes
+    };
+    let key = |n| Rng::new(n).next_u64().to_be_bytes().to_vec();
+    put(&store, Space::Data, key(7), "flushed");
+    let before = flush();
+    for n in 0..3_000 {
+        put(&store, Space::Data, key(n), "value");
+        store
+            .write(
+                vec![Change::remove(Space::Data, key(n))],
+                Durability::Buffered,
+            )
+            .unwrap();
+    }
+    assert!(flush() < before + 8_000);
+    assert_eq!(all(&store, Space::Data), []);
+}
+
+#[test]
 fn flushed_segments_are_closed_though_nothing_asks_for_a_sync() {
     let tmp = tempfile::tempdir().unwrap();
     let store = open(tmp.path()).unwrap();

@@ -1,0 +1,85 @@
+//! Sorting rows into the memtable, off the writer's thread.
+//!
+//! A writer only queues the frame that it has appended to the log. The sort thread inserts the rows of many frames at a time. A reader
+//! inserts what is still queued before it reads, so it sees every write that has returned.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, RwLockReadGuard, RwLockWriteGuard};
+
+use super::Shared;
+use super::layers::Layers;
+use crate::storage::segment;
+
+/// The bytes at which the sort thread is woken.
+const WAKING_BYTES: usize = 128 << 10;
+/// Beyond so many the writer sorts, which bounds what a reader may have to do.
+const MOST_BYTES: usize = 1 << 20;
+
+/// The frames of the active segment whose rows are not in its memtable yet.
+#[derive(Default)]
+pub(super) struct Unsorted {
+    frames: Mutex<Vec<Bytes>>,
+    /// Changed under the lock of `frames`.
+    bytes: AtomicUsize,
+    /// Signalled, with the store's `stopping`, when there are enough of them.
+    pub enough: Condvar,
+}
+
+impl Shared {
+    /// Queues the rows of a frame. Call it with the right to append.
+    pub(super) fn sort_later(&self, rows: Bytes) {
+        let mut frames = self.unsorted.frames.lock();
+        let before = self.unsorted.bytes.fetch_add(rows.len(), Ordering::SeqCst);
+        let bytes = before + rows.len();
+        frames.push(rows);
+        drop(frames);
+        if bytes > MOST_BYTES {
+            drop(self.sorted_mut());
+        } else if before < WAKING_BYTES && bytes >= WAKING_BYTES {
+            drop(self.stopping.lock());
+            self.unsorted.enough.notify_one();
+        }
+    }
+
+    /// The memtables, with all that was written.
+    pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Layers> {
+        // Frames leave the queue only under the write lock, which is kept until their rows are inserted.
+        match self.unsorted.bytes.load(Ordering::SeqCst) {
+            0 => self.rows.read(),
+            _ => RwLockWriteGuard::downgrade(self.sorted_mut()),
+        }
+    }
+
+    pub(super) fn sorted_mut(&self) -> RwLockWriteGuard<'_, Layers> {
+        let mut layers = self.rows.write();
+        let mut queued = self.unsorted.frames.lock();
+        let frames = std::mem::take(&mut *queued);
+        self.unsorted.bytes.store(0, Ordering::SeqCst);
+        drop(queued);
+        let mut rows = Vec::new();
+        for frame in frames {
+            if let Err(error) = segment::read_rows(&frame, |space, row| rows.push((space, row))) {
+                self.fail(format!("the journal's rows: {error}"));
+            }
+        }
+        layers.active.put_all(rows);
+        layers
+    }
+
+    /// The body of the sort thread.
+    pub(super) fn sort_loop(&self) {
+        loop {
+            let mut stopping = self.stopping.lock();
+            self.unsorted.enough.wait_while(&mut stopping, |stopping| {
+                !*stopping && self.unsorted.bytes.load(Ordering::SeqCst) < WAKING_BYTES
+            });
+            if *stopping {
+                return;
+            }
+            drop(stopping);
+            drop(self.sorted_mut());
+        }
+    }
+}
