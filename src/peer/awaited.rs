@@ -20,7 +20,12 @@ pub struct Awaited {
     pub kind: Option<Kind>,
     /// It has a place already, and used its turn.
     pub again: bool,
+    /// Equal for clients of which either each finds something or none. A node of 0.2.0 cannot read it.
+    pub question: Option<u128>,
 }
+
+const AGAIN: u8 = 1;
+const HAS_QUESTION: u8 = 2;
 
 impl Awaited {
     pub(super) fn put(&self, out: &mut BytesMut) {
@@ -28,16 +33,27 @@ impl Awaited {
         out.put_u8(self.db.0);
         put_all(out, &self.keys, |out, key| put_bytes(out, key));
         put_option(out, self.kind.as_ref(), |out, kind| out.put_u8(*kind as u8));
-        out.put_u8(self.again.into());
+        out.put_u8(if self.again { AGAIN } else { 0 } | self.question.map_or(0, |_| HAS_QUESTION));
+        if let Some(question) = self.question {
+            out.put_u128(question);
+        }
     }
 
     pub(super) fn read(reader: &mut Reader) -> Decoded<Awaited> {
+        let (waiter, db) = (reader.u64()?, Db(reader.u8()?));
+        let keys = read_all(reader, Reader::bytes)?;
+        let kind = read_option(reader, |reader| read_kind(reader.u8()?))?;
+        let flags = reader.u8()?;
+        let question = (flags & HAS_QUESTION != 0)
+            .then(|| reader.u128())
+            .transpose()?;
         Ok(Awaited {
-            waiter: reader.u64()?,
-            db: Db(reader.u8()?),
-            keys: read_all(reader, Reader::bytes)?,
-            kind: read_option(reader, |reader| read_kind(reader.u8()?))?,
-            again: reader.u8()? != 0,
+            waiter,
+            db,
+            keys,
+            kind,
+            again: flags & AGAIN != 0,
+            question,
         })
     }
 }
@@ -55,6 +71,7 @@ mod tests {
                 keys: vec!["a".into(), "".into()],
                 kind,
                 again: true,
+                question: kind.map(|_| 9),
             };
             let mut wire = BytesMut::new();
             awaited.put(&mut wire);

@@ -182,9 +182,9 @@ impl Coordinator {
         match task.spec.run {
             Handler::Read(read) => self.start_read(view, region, task, read),
             Handler::Write(_) if self.feeds.gate.is_closed() => self.start_after_gate(task),
-            Handler::Write(write) => self
-                .waiters
-                .serving(task, |task| self.start_write(view, region, task, write)),
+            Handler::Write(write) => self.waiters.serving(region, task, |task| {
+                self.start_write(view, region, task, write)
+            }),
             _ => Started::Done(Finished::not_done("this command concerns no key")),
         }
     }

@@ -27,6 +27,9 @@ pub struct Waits {
     /// The type that a key must hold to wake the client; `None` if any change wakes it, including
     /// deletion.
     pub kind: Option<Kind>,
+    /// For a command that may find nothing in a key of that type: a hash of what it asks for. When one client finds nothing, others
+    /// with the same hash are not woken.
+    pub question: Option<fn(&Call) -> u128>,
     /// Builds the command to retry for the one key that became ready.
     pub alone: fn(&Call, usize) -> Arguments,
 }

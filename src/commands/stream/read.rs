@@ -107,6 +107,29 @@ impl<'a> Reading<'a> {
 
 const IN_READING: &str = " in XREADGROUP with GROUP option";
 
+/// Hashes all arguments except the consumer and the timeout, which do not decide whether there is an entry.
+fn question(call: &Call) -> u128 {
+    let (mut hash, mut args) = (xxhash_rust::xxh3::Xxh3Default::new(), call.args.iter());
+    let mut add = |arg: &Bytes| {
+        hash.update(&(arg.len() as u64).to_be_bytes());
+        hash.update(arg);
+    };
+    while let Some(word) = args
+        .next()
+        .filter(|it| !it.eq_ignore_ascii_case(b"STREAMS"))
+    {
+        add(word);
+        if word.eq_ignore_ascii_case(b"GROUP") {
+            args.by_ref().take(1).for_each(&mut add);
+            args.next();
+        } else if word.eq_ignore_ascii_case(b"BLOCK") {
+            args.next();
+        }
+    }
+    args.for_each(add);
+    hash.digest128()
+}
+
 /// XREAD waits for entries.
 pub(super) const FOR_ENTRIES: &Waits = &Waits {
     kind: Some(Kind::Stream),
@@ -118,6 +141,7 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
     timeout: |call| Ok(Reading::parse(call)?.block),
     keys: |call| keys(call.args),
     kind: None,
+    question: Some(question),
     alone: |call, at| {
         let keys = keys(call.args);
         let first = keys.first().copied().unwrap_or(at);

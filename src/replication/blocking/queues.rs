@@ -64,6 +64,7 @@ pub struct Waiter {
     db: Db,
     keys: Vec<Bytes>,
     kind: Option<Kind>,
+    question: Option<u128>,
     turn: Mutex<Turn>,
     /// Notified when the client has used its turn.
     back: Notify,
@@ -93,6 +94,7 @@ impl Queues {
             keys,
             kind,
             again,
+            question,
             ..
         } = awaited;
         state.last += 1;
@@ -110,6 +112,7 @@ impl Queues {
             db,
             keys,
             kind,
+            question,
             turn,
             back: Notify::new(),
         });
@@ -226,15 +229,25 @@ impl Queues {
             .is_some_and(|queue| queue.stirred)
     }
 
-    /// The next in a queue behind a place.
-    pub(in crate::replication) fn next(&self, wanted: &Wanted, behind: u64) -> Option<Arc<Waiter>> {
+    /// The next in a queue behind a place, except those whose question was `in_vain`.
+    pub(in crate::replication) fn next(
+        &self,
+        wanted: &Wanted,
+        behind: u64,
+        in_vain: &BTreeSet<u128>,
+    ) -> Option<Arc<Waiter>> {
         let state = self.state.lock();
         let mut waiters = state
             .queues
             .get(wanted)?
             .waiters
             .range((Bound::Excluded(behind), Bound::Unbounded));
-        waiters.next().map(|(_, waiter)| waiter.clone())
+        waiters
+            .find(|(_, it)| {
+                it.question
+                    .is_none_or(|question| !in_vain.contains(&question))
+            })
+            .map(|(_, waiter)| waiter.clone())
     }
 }
 
@@ -255,8 +268,15 @@ impl Waiter {
         let mut turn = self.turn.lock();
         *turn = match std::mem::replace(&mut *turn, Turn::Taken) {
             Turn::Awaited(sender) => tell(sender, at),
+            Turn::Owed(other) if other != at => Turn::Owed(ALL),
             Turn::Taken | Turn::Owed(_) => Turn::Owed(at),
         };
+    }
+
+    /// Its question, if it has used every turn that it was given and found nothing.
+    pub(super) fn asked_in_vain(&self) -> Option<u128> {
+        self.question
+            .filter(|_| matches!(*self.turn.lock(), Turn::Awaited(_)))
     }
 
     /// Resolves when it has used its turn.
@@ -297,6 +317,7 @@ mod tests {
             keys,
             kind: Some(Kind::List),
             again,
+            question: None,
         }
     }
 
@@ -318,17 +339,21 @@ mod tests {
         );
         assert_eq!(queues.key_counts(), (2, 1));
         queues.leave((NODE, 4));
-        let next = queues.next(&wanted("b"), 0).unwrap();
+        let next = queues.next(&wanted("b"), 0, &BTreeSet::new()).unwrap();
         assert_eq!(next.who(), (NODE, 7));
         next.call(&"b".into());
         assert_eq!(first.try_recv(), Ok(1), "the turn of its second key");
         assert_eq!(
-            queues.next(&wanted("b"), next.place()).unwrap().who(),
+            queues
+                .next(&wanted("b"), next.place(), &BTreeSet::new())
+                .unwrap()
+                .who(),
             (NODE, 3)
         );
         queues.leave((NODE, 7));
         assert!(
-            queues.next(&wanted("a"), 0).is_none() && queues.of_key(Db(0), &"a".into()).is_empty()
+            queues.next(&wanted("a"), 0, &BTreeSet::new()).is_none()
+                && queues.of_key(Db(0), &"a".into()).is_empty()
         );
         queues.leave((NODE, 3));
         assert!(!queues.any() && queues.all().is_empty());
@@ -338,7 +363,7 @@ mod tests {
     fn a_turn_that_comes_while_one_looks_is_not_lost() {
         let queues = Queues::default();
         let mut turn = queues.enter((NODE, 1), awaited(&["a"], false));
-        let waiter = queues.next(&wanted("a"), 0).unwrap();
+        let waiter = queues.next(&wanted("a"), 0, &BTreeSet::new()).unwrap();
         waiter.call(&"a".into());
         waiter.call(&"a".into());
         assert_eq!(turn.try_recv(), Ok(0));
@@ -347,7 +372,10 @@ mod tests {
         let mut turn = queues.enter((NODE, 1), awaited(&["a"], true));
         assert!(turn.try_recv().is_err(), "and no third");
         assert_eq!(
-            queues.next(&wanted("a"), 0).unwrap().place(),
+            queues
+                .next(&wanted("a"), 0, &BTreeSet::new())
+                .unwrap()
+                .place(),
             waiter.place(),
             "it has kept its place"
         );

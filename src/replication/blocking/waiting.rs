@@ -23,6 +23,7 @@
 //! awaited key is answered after the waiting clients' turns (250 ms at most), so the writer then sees the list as it
 //! would in Redis.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -75,6 +76,7 @@ impl Waiters {
     /// answered.
     pub(in crate::replication) fn serving(
         self: &Arc<Self>,
+        region: Region,
         task: Task,
         start: impl FnOnce(Task) -> Started,
     ) -> Started {
@@ -98,6 +100,7 @@ impl Waiters {
                 .all()
                 .into_iter()
                 .map(|(wanted, _)| wanted)
+                .filter(|(db, key, _)| self.core.region_of(*db, key) == region)
                 .collect(),
         };
         self.serve_before_reply(wanted, waits, started)
@@ -254,11 +257,11 @@ impl Waiters {
     /// One turn for each in a queue, in order, as long as there is something of what they want.
     async fn give_turns(&self, wanted: &Wanted) {
         let (db, key, kind) = wanted;
-        let mut behind = 0;
+        let (mut behind, mut in_vain) = (0, BTreeSet::new());
         while kind.is_none()
             || kind_of_head(&self.head_of(*db, key), self.core.env.now_ms()) == *kind
         {
-            let Some(waiter) = self.queues.next(wanted, behind) else {
+            let Some(waiter) = self.queues.next(wanted, behind, &in_vain) else {
                 return;
             };
             behind = waiter.place();
@@ -266,6 +269,7 @@ impl Waiters {
             if timeout(TURN, waiter.back()).await.is_err() {
                 self.queues.leave(waiter.who());
             }
+            in_vain.extend(waiter.asked_in_vain());
         }
     }
 
@@ -313,6 +317,8 @@ impl Waiters {
         let view = self.core.view.load();
         let mut places = Vec::<Place>::new();
         let waiter = self.core.env.random();
+        let is_understood = view.has_steps() || view.is_alone();
+        let question = waits.question.filter(|_| is_understood).map(|of| of(&call));
         for at in (waits.keys)(&call) {
             let key = call.arg(at);
             let node = self.queue_of(&view, self.core.region_of(task.db, key));
@@ -327,6 +333,7 @@ impl Waiters {
                         keys: Vec::new(),
                         kind: waits.kind,
                         again: false,
+                        question,
                     };
                     places.push(Place {
                         node,
