@@ -25,7 +25,7 @@ const ROOM_PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::
 const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Housekeeping turns between two checkpoints, which write clocks and let the store tidy itself.
 const TURNS_TO_CHECKPOINT: u32 = 240;
-/// Reaper turns between two attempts to collect range tombstones.
+/// Turns of the purge between two attempts to collect range tombstones.
 const TURNS_TO_FORGET: u32 = 10;
 /// Rows that one turn of a purge looks at: commands of that partition wait for it.
 const PURGE_BATCH: usize = 250;
@@ -50,16 +50,31 @@ impl Chores {
         self.reaping.store(enabled, Ordering::Relaxed);
     }
 
+    /// Deletes expired keys, without a pause while it is behind.
     pub(super) async fn reap_loop(self: Arc<Self>) {
+        let coordinator = &self.core.coordinator;
+        while !self.core.is_stopping() {
+            coordinator.note_lost_copies();
+            let is_behind = self.core.replica().intake().takes(Intake::Removals)
+                && self.reaping.load(Ordering::Relaxed)
+                && coordinator.reap(self.core.options.max_skew).await;
+            sleep(if is_behind {
+                Duration::from_millis(1)
+            } else {
+                REAP_PAUSE
+            })
+            .await;
+        }
+    }
+
+    /// Removes the rows that range tombstones hide.
+    pub(super) async fn purge_loop(self: Arc<Self>) {
         let mut turn = 0u32;
         while !self.core.is_stopping() {
             turn = turn.wrapping_add(1);
             let forgets = turn.is_multiple_of(TURNS_TO_FORGET);
             let takes = self.core.replica().intake().takes(Intake::Removals);
-            self.core.coordinator.note_lost_copies();
-            if takes && self.reaping.load(Ordering::Relaxed) {
-                self.core.coordinator.reap(self.core.options.max_skew).await;
-            }
+
             for region in self
                 .core
                 .replica()

@@ -236,6 +236,7 @@ impl Node {
         let is_restoring = move || backups.is_restoring();
         self.spawn(self.handoff.clone().give_back_loop(is_restoring));
         self.spawn(self.chores.clone().reap_loop());
+        self.spawn(self.chores.clone().purge_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
         self.spawn(self.chores.clone().room_loop());
         self.spawn(self.chores.clone().progress_loop());

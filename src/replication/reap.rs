@@ -20,7 +20,6 @@ use tokio::time::timeout;
 use super::lost_copies::Healing;
 use super::quorum::to_meet_all;
 use super::read::Asking;
-use super::repair::throttle::Work;
 use super::step::{entry, leftovers, takeover};
 use super::write::fan_out::Nodes;
 use super::{Coordinator, Task, arguments};
@@ -35,8 +34,9 @@ use crate::model::{Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::{Expired, Intake};
 
-/// Keys that one turn reaps in one region.
-const BATCH: usize = 200;
+/// Keys that one turn reaps in one region: at least, and at most. It takes one more for each millisecond that it is
+/// behind, to keep up with many connections that each write a pipeline in their turns.
+const BATCH: (usize, usize) = (200, 2_000);
 /// Regions that are reaped side by side: most of it is waiting for others.
 const SIDE_BY_SIDE: usize = 8;
 
@@ -117,7 +117,8 @@ impl Coordinator {
     }
 
     /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
-    pub async fn reap(self: &Arc<Self>, skew: Duration) {
+    /// Returns whether there was more than a turn takes.
+    pub async fn reap(self: &Arc<Self>, skew: Duration) -> bool {
         let view = self.view.load_full();
         if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
             self.confirm_healing(&view).await;
@@ -143,7 +144,7 @@ impl Coordinator {
             .filter(|region| self.may_know_all(&view, *region))
             .collect();
         if due.is_empty() {
-            return;
+            return false;
         }
         let strays = self.strays(&view, &due).await;
         if strays
@@ -156,15 +157,16 @@ impl Coordinator {
             let view = &view;
             let strays = &strays;
             async move {
-                if let Err(fault) = self.reap_region(view, region, now, strays).await {
-                    tracing::debug!(%region, %fault, "not reaped");
-                }
+                let reaped = self.reap_region(view, region, now, strays).await;
+                reaped.inspect_err(|fault| tracing::debug!(%region, %fault, "not reaped"))
+                    == Ok(true)
             }
         });
         stream::iter(reaped)
             .buffer_unordered(SIDE_BY_SIDE)
-            .collect::<()>()
-            .await;
+            .collect::<Vec<bool>>()
+            .await
+            .contains(&true)
     }
 
     async fn reap_region(
@@ -173,29 +175,27 @@ impl Coordinator {
         region: Region,
         now: u64,
         strays: &Strays,
-    ) -> Result<(), Fault> {
+    ) -> Result<bool, Fault> {
         // An extension may be only an intent, which a takeover finds and a row's answer does not show.
         let fence = match view
             .has_steps()
             .then(|| takeover::term_or_begin(self, region))
         {
-            Some(None) => return Ok(()),
-            None if leftovers::are_in(self, view, region) => return Ok(()),
+            Some(None) => return Ok(false),
+            None if leftovers::are_in(self, view, region) => return Ok(false),
             term => term.flatten().map(|term| (region, term)),
         };
+        let behind = now.saturating_sub(self.replica.tally(region).next_deadline);
+        let batch = BATCH.0 + behind.min((BATCH.1 - BATCH.0) as u64) as usize;
         let replica = self.replica.clone();
-        let expired = blocking(&*self.env, move || replica.expired(region, now, BATCH)).await;
+        let expired = blocking(&*self.env, move || replica.expired(region, now, batch)).await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
-        // Charge the throttle for the keys found, not for a full batch: most regions have one or
-        // two, and clients wait for their events.
-        self.throttle
-            .take_rows(Work::CatchUp, expired.len(), 0)
-            .await;
+        let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
         if !self.hear_of(view, region, &expired, strays).await?
             || !takeover::confirm(self, fence.as_slice()).await
             || self.decides_expiry(region) && !self.reap_by_steps(region.db, &expired).await
         {
-            return Ok(());
+            return Ok(false);
         }
         for Expired { key, fields } in expired {
             let Some(_guard) = entry::try_lock(self, region.db, &key) else {
@@ -205,7 +205,7 @@ impl Coordinator {
                 draft.reap(&key, |field| fields.contains(field))
             })?;
         }
-        Ok(())
+        Ok(found >= BATCH.0)
     }
 
     /// Merges the peers' versions of keys that have expired here. Returns whether this node now

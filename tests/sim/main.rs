@@ -56,6 +56,7 @@ mod traffic;
 mod transactions;
 mod wait;
 mod waiting;
+mod wear;
 mod whole_steps;
 mod zones;
 

@@ -97,11 +97,16 @@ impl Replica {
                 ControlFlow::Continue(())
             })?;
         }
+        let mut field_count = 0;
         for key in doubtful {
+            if field_count >= limit.max(PAGE) {
+                break;
+            }
             if self.has_ended_fields(region, &key, now)? {
                 let fields = self.view(region, now, |view| {
                     view.ended(&key, Kind::Hash, PAGE as u64)
                 })?;
+                field_count += fields.len();
                 keys.push(Expired {
                     key,
                     fields: fields.into_iter().collect(),
