@@ -42,6 +42,19 @@ pub fn put_varint(out: &mut impl BufMut, mut value: u64) {
     out.put_slice(&bytes[..=len]);
 }
 
+/// Splits a variable-length integer of at most nine bytes off a slice.
+#[inline]
+pub fn split_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let mut value = 0;
+    for (at, byte) in bytes.iter().enumerate().take(9) {
+        value |= u64::from(byte & 0x7f) << (7 * at);
+        if *byte < 0x80 {
+            return Some((value, &bytes[at + 1..]));
+        }
+    }
+    None
+}
+
 /// Appends a signed number, zigzag-coded so that small magnitudes stay short.
 pub fn put_signed(out: &mut impl BufMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);

@@ -28,12 +28,27 @@ pub fn carve(expect: usize, write: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     SCRATCH.with_borrow_mut(|(piece, block)| {
         piece.clear();
         write(piece);
-        if block.capacity() < piece.len() {
-            *block = BytesMut::with_capacity(piece.len().max(BLOCK));
-        }
-        block.extend_from_slice(piece);
-        block.split().freeze()
+        append(block, piece)
     })
+}
+
+/// A short-lived copy of some bytes.
+#[inline]
+pub fn copy(bytes: &[u8]) -> Bytes {
+    match bytes.len() {
+        0 => Bytes::new(),
+        1..=LARGE => SCRATCH.with_borrow_mut(|(_, block)| append(block, bytes)),
+        _ => Bytes::copy_from_slice(bytes),
+    }
+}
+
+#[inline]
+fn append(block: &mut BytesMut, piece: &[u8]) -> Bytes {
+    if block.capacity() < piece.len() {
+        *block = BytesMut::with_capacity(piece.len().max(BLOCK));
+    }
+    block.extend_from_slice(piece);
+    block.split().freeze()
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use super::hlc::Stamp;
 use super::key_summary::KeySummary;
 use super::payload::Payload;
 use super::text::Text;
-use crate::base::codec::{Decoded, Reader, put_varint};
+use crate::base::codec::{Decoded, Reader, put_varint, split_varint};
+use crate::base::id::ActorId;
 use crate::base::invariant::enforce;
 
 /// One version of a row.
@@ -401,9 +402,30 @@ impl Cell {
         Ok(cell)
     }
 
+    /// A shortcut of [`Cell::read_stored`] for the usual cell: one value without a deadline, which `keep` copies or shares.
+    #[inline(always)]
+    pub fn read_plain(stored: &[u8], keep: impl FnOnce(&[u8]) -> Bytes) -> Option<Cell> {
+        let (actor, rest) = stored.strip_prefix(&[1])?.split_first_chunk()?;
+        let (counter, rest) = split_varint(rest)?;
+        let (stamp, rest) = rest.split_first_chunk()?;
+        let (len, value) = split_varint(rest.strip_prefix(&[super::payload::VALUE])?)?;
+        (len == value.len() as u64).then(|| Cell {
+            versions: SmallVec::from_buf([Version {
+                dot: Dot::new(ActorId(u64::from_be_bytes(*actor)), counter),
+                stamp: Stamp(u64::from_be_bytes(*stamp)),
+                payload: Payload::Value(super::Value::plain(keep(value))),
+            }]),
+            summary: None,
+        })
+    }
+
     /// Reads what [`Cell::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<Cell> {
-        Ok(Cell::of(read_versions::<SmallVec<[Version; 1]>>(reader)?))
+        let mut cell = Cell::default();
+        for _ in 0..reader.count()? {
+            cell.insert(Version::read(reader)?);
+        }
+        Ok(cell)
     }
 }
 

@@ -113,7 +113,7 @@ pub struct Expiry {
     pub generations: Vec<Dot>,
 }
 
-const VALUE: u8 = 1;
+pub(super) const VALUE: u8 = 1;
 const VALUE_WITH_MORE: u8 = 2;
 const SHARE_FIRST: u8 = 3;
 const SHARE: u8 = 4;

@@ -394,8 +394,8 @@ families! {
 
     IN_FLIGHT_BYTES: Gauge = "redynamo_in_flight_bytes" [], "Bytes of large requests, replies and messages in memory: see max-in-flight.";
     ROW_CACHE_BYTES: Gauge = "redynamo_row_cache_bytes" [], "Bytes of decoded rows kept in memory.";
-    ROW_CACHE_HITS: Counter = "redynamo_row_cache_hits_total" [], "Point reads that were answered from memory.";
-    ROW_CACHE_MISSES: Counter = "redynamo_row_cache_misses_total" [], "Point reads that the store had to answer.";
+    ROW_CACHE_HITS: Counter = "redynamo_row_cache_hits_total" [], "Reads that were answered from memory.";
+    ROW_CACHE_MISSES: Counter = "redynamo_row_cache_misses_total" [], "Reads that the store had to answer.";
     MEMORY_ALLOCATED: Gauge = "redynamo_memory_allocated_bytes" [], "Bytes that the program has allocated.";
 
     COMMIT_BATCHES: Counter = "redynamo_commit_batches_total" [], "Batches written to the store.";

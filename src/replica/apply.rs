@@ -16,8 +16,9 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 pub(super) use self::several::RegionDraft;
-use self::storing::put;
+use self::storing::{put, stored_form};
 use super::cache::ranks::Moved;
+use super::cache::row_cache::NewHead;
 use super::doubt::version_names_unissued;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
@@ -43,6 +44,8 @@ pub(super) struct RowUpdate {
     pub tag: Tag,
     pub before: Arc<Cell>,
     pub after: Arc<Cell>,
+    /// Of a head row: none of the rows that its key had before stays visible.
+    starts_empty: bool,
 }
 
 impl RowUpdate {
@@ -55,9 +58,9 @@ impl RowUpdate {
 /// Rows of one region in the form in which they are stored.
 struct ReadyRows {
     heads: SmallVec<[RowUpdate; 1]>,
-    /// Of each head row: its hash in the row cache, and what it changes of the Merkle tree.
-    marks: SmallVec<[(u128, u128); 1]>,
-    others: Others,
+    /// Of each head row: its hash in the row cache, what it changes of the Merkle tree, and its stored form.
+    marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
+    others: Vec<Change>,
     moved: Moved,
 }
 
@@ -66,10 +69,16 @@ impl ReadyRows {
     #[inline]
     fn changes(&mut self) -> (impl Iterator<Item = Change>, usize) {
         let count = self.heads.len() + self.others.len();
-        let heads = self.heads.iter_mut();
-        let heads = heads.map(|head| put(std::mem::take(&mut head.row), &head.after));
-        let others = self.others.iter().map(|(row, cell)| put(row.clone(), cell));
-        (heads.chain(others), count)
+        let heads = self
+            .heads
+            .iter_mut()
+            .zip(&self.marks)
+            .map(|(head, mark)| Change {
+                space: Space::Data,
+                key: std::mem::take(&mut head.row),
+                value: mark.2.clone(),
+            });
+        (heads.chain(self.others.iter().cloned()), count)
     }
 }
 
@@ -455,6 +464,7 @@ impl Replica {
             tag,
             before,
             after,
+            starts_empty: false,
         })
     }
 
@@ -521,25 +531,26 @@ impl Replica {
                 .syncs_in_flight
                 .note_gone(&gone_with(&row_update, gained));
         }
-        let (mut heads, mut others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
+        let (mut heads, cells, moved) = if row_update.iter().all(RowUpdate::is_alone) {
             (row_update, Others::new(), Moved::new())
         } else {
             self.with_summaries(state, row_update)?
         };
+        let (mut marks, mut others) = (SmallVec::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             let shown = state.clear.is_none().then_some(&*head.before);
             self.page(state, pages, (&head.row, shown), &mut head.after)?;
-        }
-        for (row, cell) in &mut others {
-            self.page(state, pages, (row, None), cell)?;
-        }
-        let marks = heads.iter().map(|head| {
-            (
+            let difference = difference(self.hash_seed, &head.row, &head.before, &head.after);
+            marks.push((
                 self.row_cache.hash(&head.row),
-                difference(self.hash_seed, &head.row, &head.before, &head.after),
-            )
-        });
-        let marks: SmallVec<[(u128, u128); 1]> = marks.collect();
+                difference,
+                stored_form(&head.after),
+            ));
+        }
+        for (row, mut cell) in cells {
+            self.page(state, pages, (&row, None), &mut cell)?;
+            others.push(put(row, &cell));
+        }
         for RowUpdate {
             row, before, after, ..
         } in &heads
@@ -579,19 +590,23 @@ impl Replica {
             moved,
         } = ready;
         state.last = ticket;
-        for (head, (hash, difference)) in heads.into_iter().zip(marks) {
+        for (head, (hash, difference, stored)) in heads.into_iter().zip(marks) {
             state
                 .tree
                 .toggle(leaf_of(self.partitions, head.token), difference);
             if state.count(head.token, &head.before, &head.after) {
                 metrics::siblings_made(Kind::Text);
             }
-            self.row_cache.put_at(hash, head.after, ticket);
+            let new = NewHead {
+                hash,
+                cell: head.after,
+                stored: stored.as_deref().unwrap_or_default(),
+                starts_empty: head.starts_empty,
+            };
+            self.row_cache.put_head(new, ticket);
         }
-        let committed = self.committer.committed();
-        for (row, after) in others {
-            state.note_row(row.clone(), &after, ticket, committed);
-            self.row_cache.put(&row, after, ticket);
+        for row in others {
+            self.cache_element(state, row, ticket);
         }
         if !moved.is_empty() {
             state.ranks.borrow_mut().apply(&mut self.rows(state), moved);
@@ -603,36 +618,6 @@ impl Replica {
         gained.into_iter().for_each(|dot| {
             state.clock.add(dot);
         });
-    }
-
-    /// Stores rows that are local to this replica, or whose change is invisible to peers.
-    pub(super) fn store_rows(
-        &self,
-        state: &mut RegionState,
-        rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
-    ) -> Result<(), Fault> {
-        for (row, mut cell) in rows {
-            let mut pages = PageChanges::default();
-            self.page(state, &mut pages, (&row, None), &mut cell)?;
-            let changes = pages.changes().chain([put(row.clone(), &cell)]);
-            let ticket = self.intake.submit(changes, &[])?;
-            state.last = ticket;
-            self.pages.submitted(pages, ticket);
-            state.note_row(row.clone(), &cell, ticket, self.committer.committed());
-            self.row_cache.put(&row, cell, ticket);
-        }
-        Ok(())
-    }
-
-    /// Stores a head row of which only parts of the key summary have changed that are neither counted nor digested.
-    pub(super) fn store_head(
-        &self,
-        state: &mut RegionState,
-        row: &Bytes,
-        after: Cell,
-    ) -> Result<(), Fault> {
-        state.note_ended(row, &after);
-        self.store_rows(state, [(row.clone(), Arc::new(after))])
     }
 
     /// Counts and digests a region's rows anew, without what its clear hides. Takes time with the number of rows.

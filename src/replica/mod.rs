@@ -64,7 +64,8 @@ use crate::storage::{Committer, Store, StoreError, SyncPolicy, Ticket};
 pub use self::arrivals::Arrivals;
 pub use self::backup::{Copied, CopiedRows};
 use self::cache::access_stats::AccessStats;
-use self::cache::row_cache::{RegionRows, RowCache};
+use self::cache::region_rows::RegionRows;
+use self::cache::row_cache::RowCache;
 use self::doubt::delta_names_unissued;
 use self::hints::NewHint;
 pub use self::hints::{Hint, HintStats, Hints};
@@ -241,6 +242,7 @@ impl Replica {
     /// Applies a waiting sync policy, renews the dot lease, and audits some rows if invariants are checked. Blocks on the
     /// disk. Call it a few times a second.
     pub fn tend(&self) -> Result<(), StoreError> {
+        self.row_cache.free_garbage();
         self.policy.tend()?;
         let farthest = self
             .regions()
@@ -263,7 +265,7 @@ impl Replica {
         self.row_cache.hits()
     }
 
-    /// Point reads that the store had to answer since the start.
+    /// Reads that the store had to answer since the start.
     pub fn cache_misses(&self) -> u64 {
         self.row_cache.misses()
     }
@@ -320,8 +322,11 @@ impl Replica {
 
     /// The rows of a region whose lock the caller holds.
     fn rows<'a>(&'a self, state: &'a RegionState) -> RegionRows<'a> {
-        self.row_cache
-            .of_region((&*self.store, &self.pages), state, &self.long_work)
+        RegionRows::new(
+            (&self.row_cache, &*self.store, &self.pages),
+            state,
+            &self.long_work,
+        )
     }
 
     /// Reads rows of a region.

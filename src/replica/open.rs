@@ -262,7 +262,6 @@ impl Replica {
         }
         let row = Bytes::copy_from_slice(row);
         let cell = Arc::new(decode(raw)?);
-        self.row_cache.warm(&row, &cell);
         let mut state = self.regions.lock(region);
         if cell.has_large() {
             state.has_pages = true;
@@ -279,6 +278,7 @@ impl Replica {
                 .max()
                 .unwrap_or_default());
         }
+        self.row_cache.warm(&row, &cell, raw);
         let visible = self.rows(&state).head(&row)?;
         let latest = visible
             .versions()

@@ -13,7 +13,6 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use super::cache::pending::PendingRows;
-use super::cache::queue_ends::QueueEndCache;
 use super::cache::ranks::Ranks;
 use super::identity::ActorLife;
 use super::long_work::{Effort, Stop};
@@ -70,8 +69,6 @@ pub struct RegionState {
     pub under: u64,
     /// Rows of collections that the store may not have yet.
     pub pending: RefCell<PendingRows>,
-    /// The rows at the ends of some collections. Reads fill it.
-    pub queue_ends: RefCell<QueueEndCache>,
     /// What the [audit](super::audit) knows of the region.
     pub(super) audited: Audited,
     /// Rank counts of large collections. The first read by rank builds them, hence the `RefCell`.
@@ -262,13 +259,6 @@ impl RegionState {
         self.clear = clear;
     }
 
-    /// A row of a collection was submitted with `ticket`, blank if it was removed; what was `committed` by now the store has.
-    pub fn note_row(&mut self, row: Bytes, cell: &Arc<Cell>, ticket: Ticket, committed: Ticket) {
-        let left = (!cell.is_blank()).then(|| cell.clone());
-        self.queue_ends.get_mut().changed(&row, left.is_some());
-        self.pending.get_mut().put(row, left, ticket, committed);
-    }
-
     /// Tracks a head row for as long as its range tombstones need cleanup.
     pub fn note_ended(&mut self, row: &Bytes, head: &Cell) {
         if head.is_ended() {
@@ -333,7 +323,6 @@ impl RegionState {
             noted: false,
             under: self.under,
             pending: self.pending.get_mut().split_off(keys).into(),
-            queue_ends: self.queue_ends.get_mut().split_off(keys).into(),
             ranks: self.ranks.get_mut().split_off(keys).into(),
             last: self.last,
             ended,
@@ -386,7 +375,6 @@ impl RegionState {
         self.expiry_index.rejoin(&part.expiry_index);
         self.noted |= part.noted;
         self.pending.get_mut().rejoin(part.pending.get_mut());
-        self.queue_ends.get_mut().rejoin(part.queue_ends.get_mut());
         self.ranks.get_mut().rejoin(part.ranks.get_mut());
         self.last = self.last.max(part.last);
         self.ended.append(&mut part.ended);

@@ -56,7 +56,7 @@ impl Replica {
         };
         let mut rows = Rows::new();
         for TouchedRow { tag, row, .. } in touched {
-            let stored = self.row_cache.load(&*self.store, row)?;
+            let stored = self.rows(state).with_hidden(row)?;
             let hides = stored
                 .versions()
                 .iter()
@@ -66,7 +66,7 @@ impl Replica {
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = seen_row(head, *tag, row);
                 seen.merge(&seen_over(
-                    self.row_cache.load(&*self.store, &place)?.versions().iter(),
+                    self.rows(state).with_hidden(&place)?.versions().iter(),
                 ));
                 let version = Version {
                     dot: *dot,
@@ -124,7 +124,7 @@ impl Replica {
         };
         for (row, cell) in taken {
             // The key may have been ended again meanwhile: what was seen then is for the next time.
-            if *self.row_cache.load(&*self.store, row)? == cell {
+            if *self.rows(&state).with_hidden(row)? == cell {
                 self.store_rows(&mut state, [(row.clone(), Arc::default())])?;
             }
         }

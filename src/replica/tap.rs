@@ -219,7 +219,8 @@ impl DirtyRegion {
                 .map(|version| version.payload.data_len())
                 .sum();
             self.bytes += ENTRY_BYTES + row.len() + data;
-            former.insert(Bytes::copy_from_slice(row), before.clone());
+            let copies = before.versions().iter().map(|version| version.detached());
+            former.insert(Bytes::copy_from_slice(row), Arc::new(copies.collect()));
         }
         Ok(())
     }

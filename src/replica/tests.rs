@@ -631,6 +631,8 @@ fn a_client_that_waits_for_a_region_that_a_script_keeps_is_told() {
     assert_eq!(text(&replica, "k").as_deref(), Some("v"));
 }
 
+#[path = "tests_cache.rs"]
+mod cache;
 #[path = "tests_collections.rs"]
 mod collections;
 #[path = "tests_counters.rs"]

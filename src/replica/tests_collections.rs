@@ -18,7 +18,7 @@ use crate::storage::tree::LEAVES;
 
 const SET: Kind = Kind::Set;
 
-fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
+pub(super) fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
     run(replica, |draft| {
         draft.begin(key.as_bytes(), SET)?;
         draft.put_element(
@@ -31,13 +31,13 @@ fn add(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault
     })
 }
 
-fn remove(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
+pub(super) fn remove(replica: &Replica, key: &str, member: &str) -> Result<(bool, Told), Fault> {
     run(replica, |draft| {
         draft.remove_element(key.as_bytes(), SET, member.as_bytes())
     })
 }
 
-fn members(replica: &Replica, key: &str) -> Vec<String> {
+pub(super) fn members(replica: &Replica, key: &str) -> Vec<String> {
     let mut found = Vec::new();
     replica
         .view(REGION, 0, |view| {

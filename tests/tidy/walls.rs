@@ -10,7 +10,13 @@ use super::source::{Source, assert_none, sources};
 const NO_CIRCLE: &[(&str, &[&str])] = &[
     (
         "replica",
-        &["region", "cache/row_cache", "cache/ranks", "sync/in_flight"],
+        &[
+            "region",
+            "cache/row_cache",
+            "cache/region_rows",
+            "cache/ranks",
+            "sync/in_flight",
+        ],
     ),
     (
         "replication",

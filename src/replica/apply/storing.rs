@@ -9,8 +9,9 @@ use crate::base::id::Region;
 use crate::base::invariant::enforce;
 use crate::base::scratch::carve;
 use crate::causality::Cell;
-use crate::model::Fault;
+use crate::model::{Fault, RowKey};
 use crate::replica::Replica;
+use crate::replica::cache::row_cache::NewHead;
 use crate::replica::clock_notes::note;
 use crate::replica::hints::NewHint;
 use crate::replica::long_work::ROW_BYTES;
@@ -42,7 +43,7 @@ impl Replica {
         let stored = match shown {
             Some(shown) => shown,
             None => {
-                loaded = self.row_cache.load(&*self.store, row)?;
+                loaded = self.rows(state).with_hidden(row)?;
                 &loaded
             }
         };
@@ -53,6 +54,71 @@ impl Replica {
         state.effort.spend(bytes / ROW_BYTES, &self.long_work)?;
         state.has_pages = true;
         self.pages.store_cell(pages, (row, stored), cell)
+    }
+
+    /// Stores rows that are local to this replica, or whose change is invisible to peers.
+    pub(in crate::replica) fn store_rows(
+        &self,
+        state: &mut RegionState,
+        rows: impl IntoIterator<Item = (Bytes, Arc<Cell>)>,
+    ) -> Result<(), Fault> {
+        for (row, mut cell) in rows {
+            let mut pages = PageChanges::default();
+            self.page(state, &mut pages, (&row, None), &mut cell)?;
+            let row = put(row, &cell);
+            let changes = pages.changes().chain([row.clone()]);
+            let ticket = self.intake.submit(changes, &[])?;
+            state.last = ticket;
+            self.pages.submitted(pages, ticket);
+            self.cache_row(state, row, cell, ticket);
+        }
+        Ok(())
+    }
+
+    /// Stores a head row of which only parts of the key summary have changed that are neither counted nor digested.
+    pub(in crate::replica) fn store_head(
+        &self,
+        state: &mut RegionState,
+        row: &Bytes,
+        after: Cell,
+    ) -> Result<(), Fault> {
+        state.note_ended(row, &after);
+        self.store_rows(state, [(row.clone(), Arc::new(after))])
+    }
+
+    /// Takes a submitted row into memory.
+    pub(in crate::replica) fn cache_row(
+        &self,
+        state: &mut RegionState,
+        row: Change,
+        cell: Arc<Cell>,
+        ticket: Ticket,
+    ) {
+        if !RowKey::is_head(&row.key) {
+            return self.cache_element(state, row, ticket);
+        }
+        let (hash, stored) = (
+            self.row_cache.hash(&row.key),
+            &row.value.unwrap_or_default(),
+        );
+        self.row_cache.put_head(
+            NewHead {
+                hash,
+                cell,
+                stored,
+                starts_empty: false,
+            },
+            ticket,
+        );
+    }
+
+    pub(super) fn cache_element(&self, state: &mut RegionState, row: Change, ticket: Ticket) {
+        let stored = row.value.unwrap_or_default();
+        self.row_cache.put_element(&row.key, &stored);
+        state
+            .pending
+            .get_mut()
+            .put(row.key, stored, ticket, self.committer.committed());
     }
 
     /// Submits so many `rows`, their pages, what the clock gains with them, and a hint, together.
@@ -118,6 +184,15 @@ impl Replica {
 
 /// The change that stores a cell.
 pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
+    Change {
+        space: Space::Data,
+        key,
+        value: stored_form(cell),
+    }
+}
+
+/// The bytes that are stored for a cell; none if it is blank.
+pub(super) fn stored_form(cell: &Cell) -> Option<Bytes> {
     // See rule 13 (patches): a patch or a loan means nothing once its delta is gone.
     enforce!(
         cell.texts()
@@ -129,9 +204,5 @@ pub(super) fn put(key: Bytes, cell: &Cell) -> Change {
         .iter()
         .map(|version| version.payload.data_len() + 64)
         .sum();
-    Change {
-        space: Space::Data,
-        key,
-        value: (!cell.is_blank()).then(|| carve(expect, |out| cell.put_stored(out))),
-    }
+    (!cell.is_blank()).then(|| carve(expect, |out| cell.put_stored(out)))
 }

@@ -80,7 +80,10 @@ impl Replica {
         {
             let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
             let clear = cleared_by(&before, &after);
-            let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
+            let summary = summarize(&before, &after, &touched, &state.clock, hash);
+            let starts_empty = before.summary().is_none_or(|it| it.parts.is_empty())
+                || clear.is_some() && summary.is_some();
+            let mut summary = match summary {
                 Some(summary) => summary,
                 None => {
                     let mut heads = self.rows(state);
@@ -134,6 +137,7 @@ impl Replica {
                 tag: Tag::HEAD,
                 before,
                 after,
+                starts_empty,
             });
         }
         Ok((heads, others, moved))

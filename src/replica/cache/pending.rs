@@ -1,29 +1,30 @@
-//! Rows of collections that the store may not have yet, in their order. Point reads find such rows in the cache; a range
-//! is read from the store, and these are laid over it.
+//! Rows of collections that are in the commit queue. A read that misses the cache lays them over what the store has.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::causality::Cell;
 use crate::model::KeySet;
+use crate::model::row::after;
 use crate::storage::Ticket;
+
+/// So many rows are searched without sorting them.
+const FEW: usize = if cfg!(test) { 2 } else { 256 };
 
 /// Rows that were submitted and, when last looked, not committed.
 #[derive(Debug, Default)]
 pub struct PendingRows {
-    /// As they were submitted; none for one that was removed.
-    submitted: VecDeque<(Ticket, Bytes, Option<Arc<Cell>>)>,
+    /// As they were submitted; empty for one that was removed.
+    submitted: VecDeque<(Ticket, Bytes, Bytes)>,
     /// The first `sorted` of them by row, each as it was submitted last. The others are sorted in
-    /// when a range is asked for: a command that only writes, or takes from an end, asks for none.
-    rows: BTreeMap<Bytes, (Option<Arc<Cell>>, Ticket)>,
+    /// when a read needs that.
+    rows: BTreeMap<Bytes, (Bytes, Ticket)>,
     sorted: usize,
 }
 
 impl PendingRows {
-    /// A row was submitted with `ticket`; none if it was removed. What was `committed` by now is let go.
-    pub fn put(&mut self, row: Bytes, cell: Option<Arc<Cell>>, ticket: Ticket, committed: Ticket) {
+    /// A row was submitted with `ticket`; empty if it was removed. What was `committed` by now is let go.
+    pub fn put(&mut self, row: Bytes, cell: Bytes, ticket: Ticket, committed: Ticket) {
         while self
             .submitted
             .front()
@@ -63,13 +64,20 @@ impl PendingRows {
         all.sort_by_key(|(ticket, ..)| *ticket);
     }
 
+    /// The stored form of a row, if it was submitted until `latest`.
+    pub fn get(&mut self, row: &[u8], latest: Ticket) -> Option<Bytes> {
+        if self.submitted.len() > FEW {
+            return self
+                .range(row, &after(row), latest)
+                .pop()
+                .map(|(_, cell)| cell);
+        }
+        let (ticket, _, cell) = self.submitted.iter().rfind(|(_, other, _)| other == row)?;
+        (*ticket <= latest).then(|| cell.clone())
+    }
+
     /// Rows of `[from, to)` that were submitted until `latest`, in order.
-    pub fn range(
-        &mut self,
-        from: &[u8],
-        to: &[u8],
-        latest: Ticket,
-    ) -> Vec<(Bytes, Option<Arc<Cell>>)> {
+    pub fn range(&mut self, from: &[u8], to: &[u8], latest: Ticket) -> Vec<(Bytes, Bytes)> {
         for (ticket, row, cell) in self.submitted.iter().skip(self.sorted) {
             self.rows.insert(row.clone(), (cell.clone(), *ticket));
         }
@@ -96,16 +104,16 @@ mod tests {
 
     fn names(pending: &mut PendingRows, latest: u64) -> Vec<(Bytes, bool)> {
         let rows = pending.range(b"a", b"z", Ticket(latest)).into_iter();
-        rows.map(|(row, cell)| (row, cell.is_some())).collect()
+        rows.map(|(row, cell)| (row, !cell.is_empty())).collect()
     }
 
     #[test]
     fn rows_stay_until_what_they_were_last_submitted_with_is_committed() {
         let mut pending = PendingRows::default();
-        let cell = Arc::<Cell>::default();
-        pending.put("b".into(), Some(cell.clone()), Ticket(1), Ticket(0));
-        pending.put("a".into(), Some(cell.clone()), Ticket(2), Ticket(0));
-        pending.put("b".into(), None, Ticket(3), Ticket(0));
+        let cell = Bytes::from("cell");
+        pending.put("b".into(), cell.clone(), Ticket(1), Ticket(0));
+        pending.put("a".into(), cell.clone(), Ticket(2), Ticket(0));
+        pending.put("b".into(), Bytes::new(), Ticket(3), Ticket(0));
         assert_eq!(
             names(&mut pending, 9),
             [("a".into(), true), ("b".into(), false)]
@@ -115,7 +123,7 @@ mod tests {
             [("a".into(), true)],
             "of a failed commit nothing is told"
         );
-        pending.put("c".into(), Some(cell), Ticket(4), Ticket(2));
+        pending.put("c".into(), cell, Ticket(4), Ticket(2));
         assert_eq!(
             names(&mut pending, 9),
             [("b".into(), false), ("c".into(), true)]

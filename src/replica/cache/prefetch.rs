@@ -1,6 +1,6 @@
 //! Prefetching the rows of a multi-key command, a pipeline or a batch of changes into the processor's cache.
 //!
-//! A cold row costs a dozen dependent memory loads: its place in the row cache, its entry, cell,
+//! A cold row costs several dependent memory loads: its place in the row cache, its
 //! value and Merkle leaf. Independent loads overlap, so all these rows are touched
 //! together before they are worked on one by one.
 //!
@@ -53,7 +53,9 @@ impl Replica {
     /// Prefetches for a few deltas that are about to be applied: the first row of each.
     pub fn look_at_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
         let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
-        let hashes = rows.clone().map(|(_, row)| self.row_cache.hash(row));
+        let hashes = rows
+            .clone()
+            .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::kin(row)?)));
         self.row_cache.look_at(hashes);
         self.look_at_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
     }

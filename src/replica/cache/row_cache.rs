@@ -1,24 +1,26 @@
-//! The row cache.
+//! The row cache: the one place in memory of a hot key.
 //!
-//! The cache of hot head rows, decoded. Bounded by `maxmemory`; what is not yet committed stays in it, because the store
-//! does not have it.
+//! ```text
+//! hash of the key ─▶ shard ─▶ a short string or counter, in its stored form
+//!                          └▶ or the head row with its summary, and the key's elements in order
+//! ```
 //!
-//! The scan at start fills it. As long as a shard has never had to let go of a row it is *complete*: what it does not have
+//! A write changes the entry in place. `maxmemory` bounds all shards together, so one collection may fill the cache.
+//! A head row stays until it is committed. Elements may leave at once, since a miss finds them among the
+//! [pending rows](super::pending).
+//!
+//! The scan at start loads the head rows. As long as a shard has never had to evict one it is *complete*: what it does not have
 //! does not exist, and neither a read of an absent key nor the first write of a new one asks the store.
 //!
-//! Entries are found by a keyed 128-bit hash of the row key, not by the key: comparing stored keys was half of what a
-//! write cost on this node's side, nearly all of it waiting for memory. Two rows of one hash are not to be expected in the
-//! life of a cluster (below 2⁻⁶⁰ for ten billion rows), and without the cluster's secret nobody can look for them.
+//! Entries are found by a keyed hash, not by the key: comparing stored keys was half of what a write cost, nearly all of it
+//! waiting for memory. A shard compares 96 bits. The chance that any of a trillion keys meets another one's entry among a billion is
+//! below 2⁻³², and without the cluster's secret nobody can search for such a pair.
 //!
-//! The cache is sharded, with a lock per shard. A command that needs several rows prefetches them
-//! ([`RowCache::look_at`]): a lookup takes three or four dependent memory loads, and taking a lock
-//! keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
+//! A command that needs several keys prefetches them ([`RowCache::look_at`]): a lookup takes two or more dependent memory loads, and
+//! taking a lock keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
 
-mod ranges;
-
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::hint::black_box;
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -28,34 +30,29 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::access_stats::AccessStats;
-use super::queue_ends::QueueEnd;
-use super::ranks::LARGE;
-use super::row_table::RowTable;
-use crate::base::budget::Budget;
+use super::elements::CachedRows;
+use super::row_table::{CachedKey, RowTable, Uncommitted};
 use crate::base::codec::Reader;
-use crate::base::id::Db;
-use crate::base::kind::Kind;
 use crate::base::lanes::Lanes;
-use crate::causality::text::Paged;
-use crate::causality::{Cell, Clock, KeySummary, Text};
+use crate::base::scratch;
+use crate::causality::{Cell, Clock};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
-use crate::model::look::RowPage;
-use crate::model::view::{CellScroll, KeyUsage};
-use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
-use crate::replica::long_work::{LongWork, ROW_BYTES};
-use crate::replica::pages::Pages;
-use crate::replica::region::{RegionState, row_hash};
+use crate::model::{Fault, RowKey};
 use crate::storage::{Committer, Space, Store, Ticket};
 
-/// The cache of all regions' heads.
+/// The cache of all regions' keys.
 pub struct RowCache {
-    /// By the upper half of the hash; a power of two.
+    /// By the upper quarter of the hash; a power of two.
     shards: Box<[Shard]>,
     committer: Committer,
-    seed: u64,
+    pub(super) seed: u64,
     /// Bytes that it may hold.
     capacity: AtomicU64,
+    weight: AtomicU64,
+    hand: Mutex<Hand>,
+    /// The rows of large collections that were deleted. Freeing them would hold up commands.
+    garbage: Mutex<Vec<CachedRows>>,
     hits: Lanes<AtomicU64>,
     misses: AtomicU64,
     /// How often something was drawn at random.
@@ -78,26 +75,31 @@ struct Shard {
 /// Removed rows that a shard goes on knowing as absent: locks and the like are soon written again.
 const REMOVED_KEPT: usize = 32;
 
-impl Shard {
-    /// Notes a removed row, and lets go of earlier ones whose removal the store has. Else an empty database would fill the
-    /// cache in time.
-    fn note_removed(&self, hash: u128, ticket: Ticket, committed: Ticket) {
-        let mut removed = self.removed.lock();
-        removed.push_back((hash, ticket));
-        while removed.len() > REMOVED_KEPT
-            && let Some(&(hash, ticket)) = removed.front()
-            && ticket <= committed
-        {
-            removed.pop_front();
-            // It may have been written since, and removed once more.
-            self.rows.write().remove_blank(hash, committed);
-        }
-        if removed.capacity() > 8 * removed.len().max(REMOVED_KEPT) {
-            removed.shrink_to_fit();
-        }
-    }
+/// Where eviction goes on. It passes [`STEPS`] places of one shard, then of the next.
+#[derive(Default)]
+struct Hand {
+    steps: usize,
+    /// Nothing could be evicted when this much was committed.
+    stuck_at: Option<Ticket>,
 }
 
+/// A head row for the cache.
+pub struct NewHead<'a> {
+    /// See [`RowCache::hash`].
+    pub hash: u128,
+    /// Its cell.
+    pub cell: Arc<Cell>,
+    /// The stored form of the cell; empty if that is blank.
+    pub stored: &'a [u8],
+    /// Whether the key has no visible row but those that are put after this.
+    pub starts_empty: bool,
+}
+
+const STEPS: usize = 16;
+/// A longer head row is kept decoded, so that a read shares its value and does not copy it.
+const PACKED_BYTES: usize = 1024;
+/// Larger collections are freed in the background.
+const GARBAGE_BYTES: usize = 1 << 20;
 /// Rows that are prefetched together.
 pub(super) const AT_ONCE: usize = 16;
 
@@ -114,7 +116,7 @@ impl RowCache {
         let count = ((bytes / SHARD_BYTES) as usize).clamp(1, SHARDS);
         let count = count.next_power_of_two();
         let shard = |_| Shard {
-            rows: RwLock::new(RowTable::new(bytes / count as u64)),
+            rows: RwLock::new(RowTable::new()),
             removed: Mutex::default(),
         };
         RowCache {
@@ -122,6 +124,9 @@ impl RowCache {
             committer,
             seed,
             capacity: bytes.into(),
+            weight: AtomicU64::new(0),
+            hand: Mutex::default(),
+            garbage: Mutex::default(),
             hits: Lanes::default(),
             misses: AtomicU64::new(0),
             draws: AtomicU64::new(0),
@@ -146,93 +151,234 @@ impl RowCache {
         *self.compact_limits.write() = limits;
     }
 
-    /// See [`RowSource::stream_block`].
+    /// See [`RowSource::stream_block`](crate::model::RowSource::stream_block).
     pub fn stream_block(&self) -> u64 {
         self.stream_block.load(Ordering::Relaxed)
     }
 
-    /// See [`RowSource::compact_limits`].
+    /// See [`RowSource::compact_limits`](crate::model::RowSource::compact_limits).
     pub fn compact_limits(&self) -> CompactLimits {
         *self.compact_limits.read()
     }
 
-    /// See [`RowSource::chance`].
+    /// See [`RowSource::chance`](crate::model::RowSource::chance).
     pub fn chance(&self) -> u64 {
         let drawn = self.draws.fetch_add(1, Ordering::Relaxed);
         xxh3_128_with_seed(&drawn.to_be_bytes(), self.seed) as u64
     }
 
-    /// Takes in a stored row, as long as all of its shard fit.
-    pub fn warm(&self, row: &Bytes, cell: &Arc<Cell>) {
+    /// Caches a stored head row, as long as all of its shard fit.
+    pub fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
-        let has_lost = |shard: &Shard| shard.rows.read().has_lost();
-        if !self.shard(hash).is_some_and(has_lost) {
-            self.put_at(hash, cell.clone(), Ticket(0));
+        if !self.shard(hash).rows.read().has_lost() {
+            self.put_head(
+                NewHead {
+                    hash,
+                    cell: cell.clone(),
+                    stored,
+                    starts_empty: false,
+                },
+                Ticket(0),
+            );
         }
     }
 
-    /// Puts a row that was submitted with `ticket`.
-    pub fn put(&self, row: &[u8], cell: Arc<Cell>, ticket: Ticket) {
-        self.put_at(self.hash(row), cell, ticket);
+    /// Puts a head row that was submitted with `ticket`.
+    pub fn put_head(&self, head: NewHead, ticket: Ticket) {
+        let NewHead {
+            hash,
+            mut cell,
+            stored,
+            starts_empty,
+        } = head;
+        let is_packed = cell.summary().is_none() && stored.len() <= PACKED_BYTES;
+        let starts_empty = starts_empty || cell.summary().is_none();
+        if !is_packed
+            && cell
+                .texts()
+                .any(|it| it.large().is_none() && it.weight() <= PACKED_BYTES)
+        {
+            // It may have been unpacked, and would keep its whole block of scratch memory.
+            cell = decode_shared(Bytes::copy_from_slice(stored)).unwrap_or(cell);
+        }
+        let mut former = CachedKey::default();
+        let put = |key: &mut CachedKey| match key {
+            CachedKey::Packed(packed) if is_packed && packed.len() == stored.len() => {
+                packed.copy_from_slice(stored)
+            }
+            _ if is_packed => former = std::mem::replace(key, CachedKey::Packed(stored.into())),
+            CachedKey::Decoded(decoded) if !starts_empty => decoded.0 = cell,
+            _ => {
+                let decoded = Box::new((cell, CachedRows::new(starts_empty)));
+                former = std::mem::replace(key, CachedKey::Decoded(decoded));
+            }
+        };
+        self.change(self.shard(hash), |table| table.put(hash, ticket, put));
+        if let CachedKey::Decoded(decoded) = former
+            && decoded.1.weight() > GARBAGE_BYTES
+        {
+            self.garbage.lock().push(decoded.1);
+        }
+        // Without a ticket it says that a reader found nothing.
+        if stored.is_empty() && ticket > Ticket(0) {
+            self.note_removed(hash, ticket);
+        }
+        self.make_room();
     }
 
-    /// Like [`RowCache::put`], for a caller that already has the row's hash.
-    pub fn put_at(&self, hash: u128, cell: Arc<Cell>, ticket: Ticket) {
-        // Without a ticket a blank cell says that a reader found nothing.
-        let is_removal = cell.is_blank() && ticket > Ticket(0);
-        if let Some(shard) = self.shard(hash) {
-            let committed = self.committer.committed();
-            shard.rows.write().put(hash, cell, ticket, committed);
-            if is_removal {
-                shard.note_removed(hash, ticket, committed);
+    /// Puts the stored form of any other row, which is empty if the row is absent.
+    pub fn put_element(&self, row: &[u8], stored: &[u8]) {
+        if let Some(kin) = RowKey::kin(row) {
+            self.change_rows(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
+        }
+    }
+
+    /// Changes the cached rows of a key, if it is cached.
+    pub(super) fn change_rows(&self, kin: &[u8], change: impl FnOnce(&mut CachedRows)) {
+        let hash = self.hash(kin);
+        self.change(self.shard(hash), |table| table.change_rows(hash, change));
+        self.make_room();
+    }
+
+    /// Reads the head row and the cached rows of a key. Never after a failed commit, which may have left rows here that the store lacks.
+    pub(super) fn read_rows<T>(
+        &self,
+        kin: &[u8],
+        read: impl FnOnce(&Cell, &CachedRows) -> Option<T>,
+    ) -> Option<T> {
+        let hash = self.hash(kin);
+        match self.shard(hash).rows.read().get(hash)? {
+            CachedKey::Decoded(key) if !self.has_failed() => read(&key.0, &key.1),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    fn change(&self, shard: &Shard, change: impl FnOnce(&mut RowTable)) {
+        let mut table = shard.rows.write();
+        let before = table.weight();
+        change(&mut table);
+        if table.weight() != before {
+            self.weight
+                .fetch_add(table.weight().wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+
+    /// Notes a removed key, and forgets earlier ones whose removal the store has. Otherwise an empty database would fill the
+    /// cache in time.
+    fn note_removed(&self, hash: u128, ticket: Ticket) {
+        let shard = self.shard(hash);
+        let mut removed = shard.removed.lock();
+        removed.push_back((hash, ticket));
+        while removed.len() > REMOVED_KEPT
+            && let Some(&(hash, ticket)) = removed.front()
+            && ticket <= self.committer.committed()
+        {
+            removed.pop_front();
+            // It may have been written since, and removed once more.
+            self.change(shard, |table| table.remove_absent(hash, self.uncommitted()));
+        }
+        if removed.capacity() > 8 * removed.len().max(REMOVED_KEPT) {
+            removed.shrink_to_fit();
+        }
+    }
+
+    /// Call it under a shard's lock, so that it covers all that was put there.
+    fn uncommitted(&self) -> Uncommitted {
+        Uncommitted {
+            committed: self.committer.committed(),
+            last: self.committer.last(),
+        }
+    }
+
+    /// Evicts until the cache fits, or holds only what is uncommitted.
+    #[inline]
+    fn make_room(&self) {
+        if self.weight() > self.capacity() {
+            self.evict(&mut self.hand.lock());
+        }
+    }
+
+    fn evict(&self, hand: &mut Hand) {
+        let committed = self.committer.committed();
+        let (mut in_vain, mut round) = (0, 0);
+        while self.weight() > self.capacity() && hand.stuck_at != Some(committed) {
+            let turn = hand.steps / STEPS;
+            self.change(&self.shards[turn % self.shards.len()], |table| {
+                let (uncommitted, weight) = (self.uncommitted(), table.weight());
+                round = round.max(table.round() * self.shards.len());
+                while hand.steps / STEPS == turn
+                    && table.weight() >= weight
+                    && table.evict_next(uncommitted)
+                {
+                    (hand.steps, in_vain) = (hand.steps.wrapping_add(1), in_vain + 1);
+                }
+                if table.weight() < weight {
+                    in_vain = 0;
+                }
+            });
+            if in_vain > 3 * round {
+                hand.stuck_at = Some(committed).filter(|it| *it < self.committer.last());
+                return;
             }
         }
     }
 
-    /// Prefetches rows into the processor's cache, interleaved so that their memory loads overlap.
+    /// Frees the memory of deleted collections.
+    pub fn free_garbage(&self) {
+        let garbage = std::mem::take(&mut *self.garbage.lock());
+        drop(garbage);
+    }
+
+    /// Prefetches head rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
     pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
-        let locked = |hash: u128| Some((hash, self.shard(hash)?.rows.try_read()?));
-        let shards: SmallVec<[_; AT_ONCE]> = hashes.filter_map(locked).collect();
+        let mut shards = SmallVec::<[_; AT_ONCE]>::new();
+        for hash in hashes {
+            if let Some(shard) = self.shard(hash).rows.try_read() {
+                shards.push((hash, shard));
+            }
+        }
         // No step branches on what it loads, or a wrong guess would cancel the loads behind it.
         let places = shards.iter().map(|(hash, shard)| shard.touch(*hash));
         black_box(places.fold(0, |seen, place| seen ^ place));
-        let cells = shards.iter().filter_map(|(hash, shard)| shard.peek(*hash));
-        let cells: SmallVec<[&Arc<Cell>; AT_ONCE]> = cells.collect();
-        let touch = |cell: &Arc<Cell>| Arc::strong_count(cell) ^ cell.touch();
-        black_box(cells.iter().fold(0, |seen, cell| seen ^ touch(cell)));
-        let values = cells.iter().filter_map(|cell| {
-            let value = cell.versions().first()?.payload.text()?.whole();
-            Some(value.first()? ^ value.get(value.len() / 2)? ^ value.last()?)
-        });
-        black_box(values.fold(0, |seen, value| seen ^ value));
+        let rows = shards
+            .iter()
+            .filter_map(|(hash, shard)| match shard.peek(*hash) {
+                CachedKey::Packed(row) => Some(usize::from(
+                    row.first()? ^ row.get(row.len() / 2)? ^ row.last()?,
+                )),
+                CachedKey::Decoded(key) => Some(key.0.touch()),
+            });
+        black_box(rows.fold(0, |seen, row| seen ^ row));
     }
 
-    fn shard(&self, hash: u128) -> Option<&Shard> {
-        self.shards
-            .get((hash >> 64) as usize & (self.shards.len() - 1))
+    fn shard(&self, hash: u128) -> &Shard {
+        &self.shards[(hash >> 96) as usize & (self.shards.len() - 1)]
     }
 
-    /// The hash under which a row is cached.
-    pub fn hash(&self, row: &[u8]) -> u128 {
-        xxh3_128_with_seed(row, self.seed)
+    /// The hash under which a key is cached, given its head row or the [kin](RowKey::kin) of any of its rows.
+    pub fn hash(&self, kin: &[u8]) -> u128 {
+        xxh3_128_with_seed(kin.split_last().map_or(kin, |(_, key)| key), self.seed)
     }
 
     /// Bytes in use, as weighed.
     pub fn weight(&self) -> u64 {
-        self.shards
-            .iter()
-            .map(|shard| shard.rows.read().weight())
-            .sum()
+        self.weight.load(Ordering::Relaxed)
     }
 
     /// Changes how many bytes it may hold.
     pub fn resize(&self, bytes: u64) {
-        self.capacity.store(bytes, Ordering::Relaxed);
-        let bytes = bytes / self.shards.len() as u64;
-        for shard in &self.shards {
-            let committed = self.committer.committed();
-            shard.rows.write().set_capacity(bytes, committed);
+        // In steps, since commands that need room wait for each.
+        let mut step = self.weight();
+        loop {
+            step = step.saturating_sub(SHARD_BYTES).max(bytes);
+            let mut hand = self.hand.lock();
+            self.capacity.store(step, Ordering::Relaxed);
+            self.evict(&mut hand);
+            if step == bytes {
+                return;
+            }
         }
     }
 
@@ -249,312 +395,108 @@ impl RowCache {
             .sum()
     }
 
-    /// Point reads that the store had to answer since the start.
+    /// Reads that the store had to answer since the start.
     pub fn misses(&self) -> u64 {
         self.misses.load(Ordering::Relaxed)
     }
 
-    /// The rows of a region: from the cache, else from the store, without what clears hide.
-    pub fn of_region<'a>(
-        &'a self,
-        (store, pages): (&'a dyn Store, &'a Pages),
-        state: &'a RegionState,
-        long_work: &'a Arc<LongWork>,
-    ) -> RegionRows<'a> {
-        RegionRows {
-            cache: self,
-            store,
-            pages,
-            long_work,
-            state,
+    /// Whether a commit has failed. From then on nobody may see what the store never got.
+    pub(super) fn has_failed(&self) -> bool {
+        self.committer.has_failed()
+    }
+
+    /// The latest submission that reads may see.
+    pub(super) fn latest(&self) -> Ticket {
+        if self.has_failed() {
+            self.committer.committed()
+        } else {
+            Ticket(u64::MAX)
         }
     }
 
-    /// A row with what is hidden of it, as it is stored or will be.
-    pub(in crate::replica) fn load(
-        &self,
-        store: &dyn Store,
-        row: &Bytes,
-    ) -> Result<Arc<Cell>, Fault> {
-        let hash = self.hash(row);
-        let Some(shard) = self.shard(hash) else {
-            return read_stored(store, row);
+    /// The head row of a key with what is hidden of it, as it is stored or will be. For `kin` see [`RowCache::hash`].
+    #[inline]
+    pub(super) fn head(&self, store: &dyn Store, kin: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let hash = self.hash(kin);
+        let table = self.shard(hash).rows.read();
+        let cell = match table.get(hash) {
+            Some(_) if self.has_failed() && !table.is_stored(hash, self.uncommitted()) => None,
+            Some(CachedKey::Packed(stored)) => Some(unpack(stored)?),
+            Some(CachedKey::Decoded(key)) => Some(key.0.clone()),
+            None => (!table.has_lost()).then(Arc::default),
         };
-        let rows = shard.rows.read();
-        let (known, is_complete) = (rows.get(hash), !rows.has_lost());
-        drop(rows);
-        if let Some((cell, ticket)) = known {
-            // After a failure nobody may see what the store never got.
-            if self.committer.has_failed() && ticket > self.committer.committed() {
-                return read_stored(store, row);
-            }
-            self.found();
-            return Ok(cell);
-        }
-        if is_complete {
-            self.found();
-            return Ok(Arc::default());
-        }
-        self.misses.fetch_add(1, Ordering::Relaxed);
-        let cell = read_stored(store, row)?;
-        self.put(row, cell.clone(), Ticket(0));
+        drop(table);
+        let Some(cell) = cell else {
+            return self.load_head(store, kin, hash);
+        };
+        self.count_hit();
         Ok(cell)
     }
 
-    fn found(&self) {
+    fn load_head(&self, store: &dyn Store, kin: &[u8], hash: u128) -> Result<Arc<Cell>, Fault> {
+        self.count_miss();
+        let stored = read_stored(store, &RowKey::head_of(kin).unwrap_or_default())?;
+        let cell = decode_shared(Bytes::copy_from_slice(&stored))?;
+        if !self.has_failed() {
+            self.put_head(
+                NewHead {
+                    hash,
+                    cell: cell.clone(),
+                    stored: &stored,
+                    starts_empty: false,
+                },
+                Ticket(0),
+            );
+        }
+        Ok(cell)
+    }
+
+    pub(super) fn count_hit(&self) {
         if COUNTS_ANYTHING {
             self.hits.mine().fetch_add(1, Ordering::Relaxed);
         }
     }
+
+    pub(super) fn count_miss(&self) {
+        self.misses.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
-fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Arc<Cell>, Fault> {
-    let stored = store
-        .get(Space::Data, row)
-        .map_err(|error| Fault::Store(error.to_string()))?;
-    Ok(Arc::new(match stored {
-        Some(raw) => decode(&raw)?,
-        None => Cell::default(),
-    }))
+/// The stored form of a row; empty if it is absent.
+pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault> {
+    let stored = store.get(Space::Data, row);
+    Ok(stored
+        .map_err(|error| Fault::Store(error.to_string()))?
+        .unwrap_or_default())
+}
+
+/// Like [`decode_shared`], for a cell that does not outlive its command.
+#[inline]
+pub(super) fn unpack(stored: &[u8]) -> Result<Arc<Cell>, Fault> {
+    match Cell::read_plain(stored, scratch::copy) {
+        Some(cell) => Ok(Arc::new(cell)),
+        None => decode_shared(scratch::copy(stored)),
+    }
+}
+
+/// Reads a stored cell without copying it. No bytes are a blank cell.
+pub(super) fn decode_shared(stored: Bytes) -> Result<Arc<Cell>, Fault> {
+    if stored.is_empty() {
+        return Ok(Arc::default());
+    }
+    let plain = Cell::read_plain(&stored, |value| stored.slice_ref(value));
+    plain.map_or_else(|| read_cell(stored), Ok).map(Arc::new)
 }
 
 /// Reads a stored cell. Copies it: a slice of the store's block would keep the block alive.
 pub fn decode(raw: &[u8]) -> Result<Cell, Fault> {
-    Cell::read_stored(&mut Reader::new(Bytes::copy_from_slice(raw)))
+    read_cell(Bytes::copy_from_slice(raw))
+}
+
+fn read_cell(stored: Bytes) -> Result<Cell, Fault> {
+    Cell::read_stored(&mut Reader::new(stored))
         .map_err(|error| Fault::Store(format!("a stored row cannot be read: {error}")))
 }
-
-/// Rows of one region, whose lock the caller holds.
-pub struct RegionRows<'a> {
-    cache: &'a RowCache,
-    store: &'a dyn Store,
-    pages: &'a Pages,
-    state: &'a RegionState,
-    long_work: &'a Arc<LongWork>,
-}
-
-impl RegionRows<'_> {
-    #[inline]
-    fn spend(&self, rows: usize) -> Result<(), Fault> {
-        self.state.effort.spend(rows, self.long_work)
-    }
-
-    fn spent_on(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
-        page.and_then(|page| self.spend(page.0.len()).map(|()| page))
-    }
-}
-
-impl ReadText for RegionRows<'_> {
-    fn source(&mut self) -> &mut dyn RowSource {
-        self
-    }
-}
-
-impl RowSource for RegionRows<'_> {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        self.spend(1)?;
-        self.state.check_fence(row)?;
-        let cell = without_hidden(self.cache.load(self.store, row)?, self.state.clear.as_ref());
-        if cell.is_blank() {
-            return Ok(cell);
-        }
-        if RowKey::is_head(row) {
-            return if self.is_doubtful(&cell) {
-                self.with_sound_facts(row, cell)
-            } else {
-                Ok(cell)
-            };
-        }
-        let Some(head) = RowKey::head_of(row) else {
-            return Ok(cell);
-        };
-        let head = self.cache.load(self.store, &head)?;
-        Ok(without_hidden(cell, head.hides().as_deref()))
-    }
-
-    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.page(QueueEnd::First, from, to, limit);
-        self.spent_on(page)
-    }
-
-    fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        let page = self.page(QueueEnd::Last, from, to, limit);
-        self.spent_on(page)
-    }
-
-    fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
-        let side = if last {
-            QueueEnd::Last
-        } else {
-            QueueEnd::First
-        };
-        // After a failed commit the cache may hold uncommitted rows, which must not be served.
-        let known = !self.cache.committer.has_failed();
-        let Some(row) = known
-            .then(|| self.state.queue_ends.borrow_mut().outermost(side, kin))
-            .flatten()
-        else {
-            return Ok(None);
-        };
-        let cell = self.head(&row)?;
-        Ok((!cell.is_empty()).then_some((row, cell)))
-    }
-
-    fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        let state = self.state;
-        if self.is_large(row)? {
-            state.ranks.borrow_mut().rank(self, row)
-        } else {
-            rank::walked(self, row)
-        }
-    }
-
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        let state = self.state;
-        if self.is_large(kin)? {
-            state.ranks.borrow_mut().at_rank(self, kin, rank)
-        } else {
-            rank::found(self, kin, rank)
-        }
-    }
-
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scrolled(from, to, false)
-    }
-
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scrolled(from, to, true)
-    }
-
-    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.spend(1 + range.len() / ROW_BYTES)?;
-        self.pages.read(paged, range)
-    }
-
-    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
-        self.pages.open(paged)
-    }
-
-    fn text_sizes(&self) -> TextSizes {
-        self.pages.sizes()
-    }
-
-    fn budget(&self) -> Option<Arc<Budget>> {
-        Some(self.pages.budget().clone())
-    }
-
-    fn clock(&self, _: &[u8]) -> Clock {
-        self.state.clock.clone()
-    }
-
-    fn chance(&mut self) -> u64 {
-        self.cache.chance()
-    }
-
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.cache.access_stats.of(db, key, now)
-    }
-
-    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
-        self.cache.access_stats.restore(db, key, now, usage);
-    }
-
-    fn stream_block(&self) -> u64 {
-        self.cache.stream_block()
-    }
-
-    fn compact_limits(&self) -> CompactLimits {
-        self.cache.compact_limits()
-    }
-}
-
-impl RegionRows<'_> {
-    /// Whether rank counts are used for this row's collection. Never after a failed commit: they
-    /// may include uncommitted rows.
-    fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
-        let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
-            return Ok(false);
-        };
-        let head = self.head(&head)?;
-        let part = tag.kind().and_then(|kind| head.summary()?.part(kind));
-        Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.committer.has_failed())
-    }
-
-    /// Whether a clear of the region has come since a key's summary was made.
-    fn is_doubtful(&self, head: &Cell) -> bool {
-        self.state.clear.is_some()
-            && head
-                .summary()
-                .is_some_and(|summary| summary.under != self.state.under)
-    }
-
-    /// The head row, with a key summary that reflects the region's clear.
-    fn with_sound_facts(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
-        let (Some(clear), Some(summary)) = (&self.state.clear, head.summary()) else {
-            return Ok(head);
-        };
-        let mut sound = if summary
-            .parts
-            .iter()
-            .all(|part| part.lies_within(clear, &self.state.clock))
-        {
-            KeySummary {
-                parts: SmallVec::new(),
-                ..summary.clone()
-            }
-        } else {
-            self.recount(row, &head, &head, &[])?
-        };
-        sound.under = self.state.under;
-        Arc::make_mut(&mut head).set_summary(Some(Box::new(sound)));
-        Ok(head)
-    }
-
-    /// Counts a key's rows anew: its head row was `before` and will be `after`, and of its other rows these are `touched`.
-    pub fn recount(
-        &self,
-        row: &Bytes,
-        before: &Cell,
-        after: &Cell,
-        touched: &[TouchedRow],
-    ) -> Result<KeySummary, Fault> {
-        let fresh = summarize::fresh_clears(before, after).fold(Clock::new(), |mut all, clear| {
-            all.join(clear);
-            all
-        });
-        let mut summary = summarize::recount(before, after);
-        let mut count = |row: &[u8], cell: &Arc<Cell>| {
-            let left = without_hidden(cell.clone(), Some(&fresh));
-            summarize::count_row(&mut summary, row, &left, |row, cell| {
-                row_hash(self.cache.seed, row, cell)
-            });
-        };
-        let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
-        let end = RowKey::after_key(row);
-        // There may be as many of them as rows.
-        let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
-        loop {
-            let (page, next) = self.shown(
-                before,
-                self.stored(QueueEnd::First, &from, &end, RECOUNTED_AT_ONCE)?,
-            );
-            page.iter()
-                .filter(|(row, _)| !changes.contains(row))
-                .for_each(|(row, cell)| count(row, cell));
-            match next {
-                Some(next) => from = next,
-                None => break,
-            }
-        }
-        touched
-            .iter()
-            .for_each(|touched| count(&touched.row, &touched.after));
-        Ok(summary)
-    }
-}
-
-/// Rows that are read in one go when a key is counted anew.
-const RECOUNTED_AT_ONCE: usize = 1_000;
 
 /// The cell without the versions that `clear` superseded.
 pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
@@ -569,9 +511,9 @@ pub fn without_hidden(mut cell: Arc<Cell>, clear: Option<&Clock>) -> Arc<Cell> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::ActorId;
+    use crate::base::id::{ActorId, Db};
     use crate::causality::{Dot, Payload, Stamp, Value, Version};
-    use crate::storage::{MemoryStore, SyncPolicy};
+    use crate::storage::{Change, MemoryStore, SyncPolicy};
 
     fn cache(bytes: u64) -> RowCache {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::No).unwrap();
@@ -591,48 +533,84 @@ mod tests {
         }]))
     }
 
+    fn row(key: u64) -> Bytes {
+        RowKey::head(Db(0), &key.to_be_bytes())
+    }
+
+    fn put(cache: &RowCache, key: u64, cell: Arc<Cell>, ticket: Ticket) {
+        let mut stored = Vec::new();
+        if !cell.is_blank() {
+            cell.put_stored(&mut stored);
+        }
+        cache.put_head(
+            NewHead {
+                hash: cache.hash(&row(key)),
+                cell,
+                stored: &stored,
+                starts_empty: false,
+            },
+            ticket,
+        );
+    }
+
+    fn has(cache: &RowCache, key: u64) -> bool {
+        let hash = cache.hash(&row(key));
+        cache.shard(hash).rows.read().get(hash).is_some()
+    }
+
+    fn submit(cache: &RowCache) -> Ticket {
+        cache
+            .committer
+            .submit([Change::remove(Space::Data, "any")], &[])
+            .unwrap()
+    }
+
     #[test]
     fn a_cache_is_complete_while_rows_are_only_replaced_and_no_longer_once_one_had_to_go() {
         let cache = cache(1 << 20);
-        (0..1_000u64).for_each(|n| cache.put(&[n as u8], cell(n), Ticket(0)));
+        (0..20_000).for_each(|n| put(&cache, n % 256, cell(n), Ticket(0)));
         assert!(is_complete(&cache));
-        (0..20_000u64).for_each(|n| cache.put(&n.to_be_bytes(), cell(n), Ticket(0)));
+        (0..20_000).for_each(|n| put(&cache, n, cell(n), Ticket(0)));
         assert!(!is_complete(&cache));
         assert!(cache.weight() <= 1 << 20);
     }
 
     #[test]
     fn a_removed_row_leaves_once_the_store_has_its_removal_unless_it_was_written_again() {
-        let cache = cache(1 << 20);
-        let shard = &cache.shards[0];
-        let remove = |hash: u128, ticket, committed| {
-            let (ticket, committed) = (Ticket(ticket), Ticket(committed));
-            shard
-                .rows
-                .write()
-                .put(hash, Arc::default(), ticket, committed);
-            shard.note_removed(hash, ticket, committed);
-        };
-        (0..100).for_each(|hash| remove(hash, 1, 0));
-        let has = |hash| shard.rows.read().peek(hash).is_some();
-        assert!((0..100).all(has), "the store still has them");
-        cache.put_at(0, cell(1), Ticket(1));
-        remove(1, 2, 0);
-        remove(100, 2, 1);
-        let held = [0, 1, 2].map(has);
-        assert_eq!(held, [true, true, false]);
+        let cache = cache(100_000);
+        (0..100).for_each(|key| put(&cache, key, Arc::default(), submit(&cache)));
+        assert!(
+            (0..100).all(|key| has(&cache, key)),
+            "the store still has them"
+        );
+        put(&cache, 0, cell(1), submit(&cache));
+        cache.committer.commit_pending();
+        put(&cache, 1, Arc::default(), submit(&cache));
+        assert_eq!([0, 1, 2].map(|key| has(&cache, key)), [true, true, false]);
         assert!(is_complete(&cache));
     }
 
     #[test]
     fn what_is_not_committed_stays_however_full_the_cache_is() {
         let cache = cache(1 << 20);
-        (0..20_000u64).for_each(|n| cache.put(&n.to_be_bytes(), cell(n), Ticket(1)));
+        (0..20_000).for_each(|n| put(&cache, n, cell(n), submit(&cache)));
         let store = MemoryStore::new();
-        cache.look_at((0..20_010u64).map(|n| cache.hash(&n.to_be_bytes())));
-        for n in 0..20_000u64 {
-            let row = Bytes::copy_from_slice(&n.to_be_bytes());
-            assert_eq!(cache.load(&store, &row), Ok(cell(n)));
+        cache.look_at((0..20_010).map(|n| cache.hash(&row(n))));
+        for n in 0..20_000 {
+            assert_eq!(cache.head(&store, &row(n)), Ok(cell(n)));
         }
+    }
+
+    #[test]
+    fn rows_that_are_used_outlast_a_scan() {
+        let (cache, mut misses) = (cache(100_000), 0);
+        for round in 0..20_000 {
+            put(&cache, 100 + round, cell(0), Ticket(0));
+            if !has(&cache, round % 100) {
+                put(&cache, round % 100, cell(0), Ticket(0));
+                misses += 1;
+            }
+        }
+        assert!(misses < 200, "{misses}");
     }
 }

@@ -4,8 +4,9 @@
 //! `GET`. Here the hash is the key and says where its entry lies, so that is one load, which can be begun ahead.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
+use super::elements::CachedRows;
 use crate::causality::{Cell, KeySummary, Version};
 use crate::storage::Ticket;
 
@@ -14,49 +15,98 @@ const LEAST_PLACES: usize = 16;
 /// The hand's step. Evicting in the order of places would thin out one part of the table and leave long runs in the rest.
 const STRIDE: usize = 0x9e37_79b9;
 
-/// Bytes of an entry beside its payload: the cell's allocation, two places, and a value's reference count.
-const ENTRY_BYTES: usize = (size_of::<Cell>() + 16).next_multiple_of(32) + 64 + 32;
+/// Bits of a mark: the place has an entry; that was used since the hand came by; the end of its ticket.
+const TAKEN: u32 = 1 << 31;
+const USED: u32 = 1 << 30;
+const TICKET: u32 = USED - 1;
 
-/// Cells by the hash of their row.
+/// All that is cached of a key.
+#[derive(Debug)]
+pub(super) enum CachedKey {
+    /// A short head row without collections, in its stored form. Empty if the key is absent.
+    Packed(Box<[u8]>),
+    /// Any other head row, and the key's other rows.
+    Decoded(Box<(Arc<Cell>, CachedRows)>),
+}
+
+impl Default for CachedKey {
+    fn default() -> Self {
+        CachedKey::Packed(Box::default())
+    }
+}
+
+impl CachedKey {
+    fn is_absent(&self) -> bool {
+        matches!(self, CachedKey::Packed(stored) if stored.is_empty())
+    }
+
+    /// The memory that it takes, with two places. An allocator rounds up by an eighth, in the mean.
+    fn weight(&self) -> u64 {
+        let bytes = match self {
+            CachedKey::Packed(stored) => stored.len(),
+            CachedKey::Decoded(key) => {
+                let (head, rows) = &**key;
+                let versions = head.versions().iter();
+                let versions = versions.map(|it| size_of::<Version>() + it.payload.data_len());
+                let summary = head.summary().map_or(0, |_| size_of::<KeySummary>());
+                size_of::<Cell>() + versions.sum::<usize>() + summary + rows.weight()
+            }
+        };
+        (bytes + bytes / 8 + 2 * size_of::<Place>()) as u64
+    }
+}
+
+/// The submissions that the store does not have yet: those after `committed`, up to `last`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Uncommitted {
+    pub committed: Ticket,
+    pub last: Ticket,
+}
+
+/// Keys by their hashes, of which it keeps the lower 96 bits.
 #[derive(Debug)]
 pub(super) struct RowTable {
     /// A power of two, and never all taken.
-    places: Box<[RowPlace]>,
+    places: Box<[Place]>,
     len: usize,
     weight: u64,
-    capacity: u64,
     hand: usize,
-    /// Nothing could be evicted when this much was committed.
-    stuck_at: Option<Ticket>,
-    /// A row that exists was evicted.
+    /// A key that exists may be missing.
     has_lost: bool,
 }
 
 #[derive(Debug, Default)]
 #[repr(align(32))]
-struct RowPlace {
-    hash: u128,
-    cell: Option<Arc<Cell>>,
-    /// Twice the submission after which the store has the cell, plus 1 if it was used since the hand came by.
-    mark: AtomicU64,
+struct Place {
+    low: u64,
+    high: u32,
+    mark: AtomicU32,
+    key: CachedKey,
 }
 
-impl RowPlace {
-    fn ticket(&self) -> Ticket {
-        Ticket(self.mark.load(Ordering::Relaxed) >> 1)
+impl Place {
+    fn has(&self, bit: u32) -> bool {
+        self.mark.load(Ordering::Relaxed) & bit != 0
+    }
+
+    /// Tickets are kept in part, so a very old entry may count as uncommitted for a moment.
+    fn is_stored(&self, Uncommitted { committed, last }: Uncommitted) -> bool {
+        let ahead = self
+            .mark
+            .load(Ordering::Relaxed)
+            .wrapping_sub(committed.0 as u32)
+            & TICKET;
+        ahead == 0 || u64::from(ahead) > last.0.saturating_sub(committed.0)
     }
 }
 
 impl RowTable {
-    /// An empty table for about `capacity` bytes.
-    pub fn new(capacity: u64) -> RowTable {
+    pub fn new() -> RowTable {
         RowTable {
             places: places(LEAST_PLACES),
             len: 0,
             weight: 0,
-            capacity,
             hand: 0,
-            stuck_at: None,
             has_lost: false,
         }
     }
@@ -66,94 +116,119 @@ impl RowTable {
         self.weight
     }
 
-    /// Whether a row that exists was ever evicted.
+    /// How many steps a round of the hand takes.
+    pub fn round(&self) -> usize {
+        self.places.len()
+    }
+
+    /// Whether a key that exists may be missing.
     pub fn has_lost(&self) -> bool {
         self.has_lost
     }
 
     /// Prefetches the place of a hash.
     pub fn touch(&self, hash: u128) -> u64 {
-        self.places[self.home(hash)].hash as u64
+        self.places[self.home(hash as u64)].low
     }
 
-    /// A cell, without counting that as a use.
-    pub fn peek(&self, hash: u128) -> Option<&Arc<Cell>> {
-        self.places[self.find(hash)].cell.as_ref()
+    /// A key, without counting that as a use. One that is not cached seems absent.
+    pub fn peek(&self, hash: u128) -> &CachedKey {
+        &self.places[self.find(hash)].key
     }
 
-    /// A cell, and the submission after which the store has it.
-    pub fn get(&self, hash: u128) -> Option<(Arc<Cell>, Ticket)> {
+    #[inline]
+    pub fn get(&self, hash: u128) -> Option<&CachedKey> {
         let place = &self.places[self.find(hash)];
-        let cell = place.cell.clone()?;
         let mark = place.mark.load(Ordering::Relaxed);
-        if mark & 1 == 0 {
-            place.mark.store(mark | 1, Ordering::Relaxed);
+        if mark & (TAKEN | USED) == TAKEN {
+            place.mark.store(mark | USED, Ordering::Relaxed);
         }
-        Some((cell, Ticket(mark >> 1)))
+        (mark & TAKEN != 0).then_some(&place.key)
     }
 
-    /// Puts a cell. What is not `committed` yet is never evicted, since the store does not have it.
-    pub fn put(&mut self, hash: u128, cell: Arc<Cell>, ticket: Ticket, committed: Ticket) {
-        self.weight += weigh(&cell);
+    /// Whether the store has the head row that is cached.
+    pub fn is_stored(&self, hash: u128, uncommitted: Uncommitted) -> bool {
+        self.places[self.find(hash)].is_stored(uncommitted)
+    }
+
+    /// Changes a key, which is added as absent if it is not cached. It stays until `ticket` is committed.
+    #[inline]
+    pub fn put(&mut self, hash: u128, ticket: Ticket, change: impl FnOnce(&mut CachedKey)) {
         let place = &mut self.places[self.find(hash)];
-        let before = place.cell.replace(cell);
-        // A new row counts as unused, so that a scan evicts only what it has brought.
-        *place.mark.get_mut() = ticket.0 << 1 | u64::from(before.is_some());
-        place.hash = hash;
-        match before {
-            Some(before) => self.weight -= weigh(&before),
-            None => self.len += 1,
-        }
-        self.evict(committed);
+        // A new key counts as unused, so that a scan evicts only what it has brought.
+        let used = if place.has(TAKEN) {
+            self.weight -= place.key.weight();
+            USED
+        } else {
+            self.len += 1;
+            0
+        };
+        (place.low, place.high) = (hash as u64, (hash >> 64) as u32);
+        *place.mark.get_mut() = TAKEN | used | (ticket.0 as u32 & TICKET);
+        change(&mut place.key);
+        self.weight += place.key.weight();
         if self.len * 4 > self.places.len() * 3 {
             self.rebuild(self.places.len() * 2);
         }
     }
 
-    /// Forgets a row that is absent, if the store knows that too.
-    pub fn remove_blank(&mut self, hash: u128, committed: Ticket) {
+    /// Changes the rows of a key's collections, if the key is cached.
+    pub fn change_rows(&mut self, hash: u128, change: impl FnOnce(&mut CachedRows)) {
+        self.change_rows_at(self.find(hash), change);
+    }
+
+    fn change_rows_at<T>(
+        &mut self,
+        at: usize,
+        change: impl FnOnce(&mut CachedRows) -> T,
+    ) -> Option<T> {
+        let key = &mut self.places[at].key;
+        let before = key.weight();
+        let CachedKey::Decoded(decoded) = key else {
+            return None;
+        };
+        let result = change(&mut decoded.1);
+        self.weight = self.weight + key.weight() - before;
+        Some(result)
+    }
+
+    /// Forgets a key that is absent, if the store knows that too.
+    pub fn remove_absent(&mut self, hash: u128, uncommitted: Uncommitted) {
         let at = self.find(hash);
         let place = &self.places[at];
-        if place.cell.as_ref().is_some_and(|it| it.is_blank()) && place.ticket() <= committed {
+        if place.has(TAKEN) && place.key.is_absent() && place.is_stored(uncommitted) {
             self.remove(at);
         }
     }
 
-    /// Changes how many bytes it may hold.
-    pub fn set_capacity(&mut self, capacity: u64, committed: Ticket) {
-        self.capacity = capacity;
-        self.evict(committed);
-    }
-
-    fn evict(&mut self, committed: Ticket) {
-        let mut in_vain = 0;
-        while self.weight > self.capacity && self.stuck_at != Some(committed) {
-            self.hand = self.hand.wrapping_add(STRIDE) & (self.places.len() - 1);
-            let mark = self.places[self.hand].mark.get_mut();
-            let was_used = std::mem::replace(mark, *mark & !1) & 1 == 1;
-            let place = &self.places[self.hand];
-            let is_stored = place.ticket() <= committed;
-            match &place.cell {
-                Some(cell) if is_stored && !was_used => {
-                    self.has_lost |= !cell.is_blank();
-                    self.remove(self.hand);
-                    in_vain = 0;
-                }
-                _ if in_vain > 2 * self.places.len() => self.stuck_at = Some(committed),
-                _ => in_vain += 1,
-            }
+    /// Evicts what the hand points at, unless it was used or is uncommitted. Returns whether the hand has moved on: it
+    /// stays at a large collection for one step per piece.
+    pub fn evict_next(&mut self, uncommitted: Uncommitted) -> bool {
+        let at = self.hand & (self.places.len() - 1);
+        let step = |rows: &mut CachedRows| (!rows.is_one_piece()).then(|| rows.evict_next());
+        let has_more_pieces = self.change_rows_at(at, step).flatten();
+        if has_more_pieces == Some(true) {
+            return false;
         }
+        let place = &mut self.places[at];
+        if place.has(USED) {
+            *place.mark.get_mut() &= !USED;
+        } else if place.has(TAKEN) && has_more_pieces.is_none() && place.is_stored(uncommitted) {
+            self.has_lost |= !place.key.is_absent();
+            self.remove(at);
+        }
+        self.hand = self.hand.wrapping_add(STRIDE);
+        true
     }
 
     /// Empties a place, and moves up the entries that a search would no longer come to.
     fn remove(&mut self, mut free: usize) {
         let mask = self.places.len() - 1;
-        let gone = std::mem::take(&mut self.places[free]).cell;
-        self.weight -= gone.map_or(0, |cell| weigh(&cell));
+        self.weight -= std::mem::take(&mut self.places[free]).key.weight();
         self.len -= 1;
         let mut at = (free + 1) & mask;
-        while self.places[at].cell.is_some() {
-            let from_home = at.wrapping_sub(self.home(self.places[at].hash)) & mask;
+        while self.places[at].has(TAKEN) {
+            let from_home = at.wrapping_sub(self.home(self.places[at].low)) & mask;
             if from_home >= at.wrapping_sub(free) & mask {
                 self.places.swap(free, at);
                 free = at;
@@ -167,8 +242,8 @@ impl RowTable {
 
     fn rebuild(&mut self, count: usize) {
         let former = std::mem::replace(&mut self.places, places(count));
-        for place in former.into_iter().filter(|place| place.cell.is_some()) {
-            let at = self.find(place.hash);
+        for place in former.into_iter().filter(|place| place.has(TAKEN)) {
+            let at = self.find(u128::from(place.high) << 64 | u128::from(place.low));
             self.places[at] = place;
         }
     }
@@ -176,32 +251,22 @@ impl RowTable {
     /// The place that has this hash, or else the free one where it belongs.
     #[inline]
     fn find(&self, hash: u128) -> usize {
-        let mut at = self.home(hash);
-        while self.places[at].cell.is_some() && self.places[at].hash != hash {
+        let wanted = (hash as u64, (hash >> 64) as u32);
+        let mut at = self.home(wanted.0);
+        while self.places[at].has(TAKEN) && (self.places[at].low, self.places[at].high) != wanted {
             at = (at + 1) & (self.places.len() - 1);
         }
         at
     }
 
     #[inline]
-    fn home(&self, hash: u128) -> usize {
-        hash as usize & (self.places.len() - 1)
+    fn home(&self, low: u64) -> usize {
+        low as usize & (self.places.len() - 1)
     }
 }
 
-fn places(count: usize) -> Box<[RowPlace]> {
-    (0..count).map(|_| RowPlace::default()).collect()
-}
-
-/// The memory that a cell takes. An allocator rounds a payload up by an eighth, in the mean.
-fn weigh(cell: &Cell) -> u64 {
-    let versions = cell.versions();
-    let payloads: usize = versions.iter().map(|it| it.payload.data_len()).sum();
-    let spilled = versions
-        .get(1)
-        .map_or(0, |_| size_of_val::<[Version]>(versions));
-    let summary = cell.summary().map_or(0, |_| size_of::<KeySummary>());
-    (ENTRY_BYTES + payloads + payloads / 8 + spilled + summary) as u64
+fn places(count: usize) -> Box<[Place]> {
+    (0..count).map(|_| Place::default()).collect()
 }
 
 #[cfg(test)]
@@ -209,68 +274,51 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::base::id::ActorId;
     use crate::base::rng::Rng;
-    use crate::causality::{Dot, Payload, Stamp, Value};
 
-    fn cell(counter: u64) -> Arc<Cell> {
-        Arc::new(Cell::of([Version {
-            dot: Dot::new(ActorId(1), counter),
-            stamp: Stamp::default(),
-            payload: Payload::Value(Value::plain(vec![0; counter as usize % 300].into())),
-        }]))
-    }
-
-    /// Hashes crowd around the end of the table, so that runs are long and wrap around.
+    /// Hashes crowd around the end of the table, so that runs are long and wrap around. So do the tickets.
     #[test]
-    fn it_gives_the_latest_cell_or_none_and_never_none_for_what_the_store_lacks() {
+    fn it_gives_the_latest_row_or_none_and_never_none_for_what_the_store_lacks() {
+        assert_eq!(size_of::<Place>(), 32);
         for seed in 0..40 {
-            let mut rng = Rng::new(seed);
-            let mut table = RowTable::new([2_000, 30_000, u64::MAX][seed as usize % 3]);
-            let (mut model, mut committed) = (BTreeMap::new(), Ticket(0));
-            for ticket in (1..1_500).map(Ticket) {
+            let (mut rng, mut table, mut model) =
+                (Rng::new(seed), RowTable::new(), BTreeMap::new());
+            let first = Ticket(u64::from(TICKET) - seed * 30);
+            let mut queue = Uncommitted {
+                committed: first,
+                last: first,
+            };
+            for turn in 1..1_500 {
                 let hash = u128::from(rng.below(8)) << 64 | u128::from(!rng.below(40));
-                match rng.below(if ticket.0 < 900 { 10 } else { 5 }) {
-                    0 => committed = Ticket(ticket.0 - 1),
-                    1..=3 => table.remove_blank(hash, committed),
+                match rng.below(if turn < 900 { 10 } else { 5 }) {
+                    0 => queue.committed = queue.last,
+                    1..=3 => table.remove_absent(hash, queue),
                     kind => {
-                        let cell = if kind > 4 {
-                            cell(ticket.0)
-                        } else {
-                            Arc::default()
-                        };
-                        table.put(hash, cell.clone(), ticket, committed);
-                        model.insert(hash, (cell, ticket));
+                        let row: Box<[u8]> =
+                            vec![turn as u8; if kind > 4 { turn % 300 } else { 0 }].into();
+                        queue.last.0 += 1;
+                        table.put(hash, queue.last, |key| {
+                            *key = CachedKey::Packed(row.clone())
+                        });
+                        model.insert(hash, (row, queue.last));
                     }
                 }
-                for (hash, latest) in model.iter().skip(ticket.0 as usize % 5).step_by(5) {
-                    let may_miss = latest.1 <= committed && (table.has_lost || latest.0.is_blank());
-                    let found = table.get(*hash);
-                    assert!(found.as_ref() == Some(latest) || found.is_none() && may_miss);
+                (0..seed % 3 * 9).for_each(|_| _ = table.evict_next(queue));
+                for (hash, (row, ticket)) in model.iter().skip(turn % 5).step_by(5) {
+                    match table.get(*hash) {
+                        Some(found) => assert!(matches!(found, CachedKey::Packed(it) if it == row)),
+                        None => assert!(
+                            *ticket <= queue.committed && (table.has_lost || row.is_empty())
+                        ),
+                    }
                 }
             }
-            let cells = || table.places.iter().filter_map(|it| it.cell.as_ref());
-            assert_eq!(table.weight, cells().map(|cell| weigh(cell)).sum::<u64>());
-            assert_eq!(table.len, cells().count());
-            table.set_capacity(0, Ticket(u64::MAX));
+            let taken = || table.places.iter().filter(|it| it.has(TAKEN));
+            assert_eq!(table.weight, taken().map(|it| it.key.weight()).sum::<u64>());
+            assert_eq!(table.len, taken().count());
+            queue.committed = queue.last;
+            (0..20_000).for_each(|_| _ = table.evict_next(queue));
             assert_eq!((table.len, table.places.len()), (0, LEAST_PLACES));
         }
-    }
-
-    #[test]
-    fn rows_that_are_used_outlast_a_scan() {
-        let mut table = RowTable::new(1_000 * weigh(&cell(0)));
-        let mut rng = Rng::new(1);
-        let mut hash = || u128::from(rng.next_u64());
-        let hot: Vec<u128> = (0..100).map(|_| hash()).collect();
-        let mut misses = 0;
-        for round in 0..20_000 {
-            table.put(hash(), cell(0), Ticket(0), Ticket(0));
-            if table.get(hot[round % 100]).is_none() {
-                table.put(hot[round % 100], cell(0), Ticket(0), Ticket(0));
-                misses += 1;
-            }
-        }
-        assert!(misses < 200, "{misses}");
     }
 }

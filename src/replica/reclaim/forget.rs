@@ -102,7 +102,7 @@ impl Replica {
             .iter()
             .filter(|row| state.has_pages && may_be_paged(row))
         {
-            pages.free_all(&*self.row_cache.load(&*self.store, row)?);
+            pages.free_all(&*self.rows(&state).with_hidden(row)?);
         }
         let after = state.forgotten();
         enforce!(
@@ -127,8 +127,12 @@ impl Replica {
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.
         for row in rows {
-            self.row_cache.put(&row, Arc::default(), ticket);
-            state.note_row(row, &Arc::default(), ticket, self.committer.committed());
+            self.cache_row(
+                &mut state,
+                Change::remove(Space::Data, row),
+                Arc::default(),
+                ticket,
+            );
         }
         Ok(Some(ticket))
     }

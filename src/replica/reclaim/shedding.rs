@@ -87,7 +87,6 @@ impl Replica {
             .regions()
             .filter_map(|region| self.regions.peek(region))
         {
-            state.queue_ends.take();
             // The last one may be being counted.
             state.ranks.get_mut().keep(1);
             while state.ended.len() > LISTED.0 {

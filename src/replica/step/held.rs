@@ -18,7 +18,7 @@ use crate::model::intent::KeyId;
 use crate::model::look::RowPage;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
-use crate::replica::cache::row_cache::RegionRows;
+use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
 use crate::replica::reservation::Access;
 use crate::replica::{Demand, Length, Replica};

@@ -8,7 +8,7 @@ use crate::base::id::Region;
 use crate::causality::{Dot, Moment};
 use crate::model::intent::{DotSource, KeyId, delta_of, mark};
 use crate::model::{Delta, Draft, Fault, KeySet};
-use crate::replica::cache::row_cache::RegionRows;
+use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::region::RegionState;
 use crate::replica::{Intake, Replica};
 

@@ -1,0 +1,257 @@
+//! The cached rows of one key's collections, in order.
+//!
+//! ```text
+//! names ─▶ │ known: row, row, row │ unknown │ known: row │ known, empty │ unknown │
+//! ```
+//!
+//! The cache records which ranges it knows completely. A read of such a range does not reach the store, so it passes over
+//! neither the deletion markers of removed rows nor the rows that a range tombstone hides. A collection that was created
+//! while its key was cached is known as a whole.
+//!
+//! A row's name here is its tag and element. A small collection is one [`Piece`]; a large one is evicted piece by piece.
+
+mod piece;
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use smallvec::SmallVec;
+
+use self::piece::Piece;
+
+/// A longer row is not cached. Only data of format 2 has one, until it is moved into pages.
+const LONGEST_ROW: usize = 16 << 20;
+/// The longest name, or bound of a range.
+pub(super) const LONGEST_NAME: usize = u16::MAX as usize;
+
+/// The known ranges of a key's rows.
+#[derive(Debug)]
+pub(super) struct CachedRows {
+    /// The piece that begins at the empty name.
+    first: Piece,
+    others: BTreeMap<LowerBound, Piece>,
+    weight: usize,
+    /// The piece that eviction has passed last.
+    hand: Option<Box<LowerBound>>,
+}
+
+/// A name, after its first bytes as numbers: most comparisons end there.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LowerBound(u64, u64, SmallVec<[u8; 32]>);
+
+impl LowerBound {
+    fn of(name: &[u8]) -> LowerBound {
+        let (mut first, len) = ([0; 16], name.len().min(16));
+        first[..len].copy_from_slice(&name[..len]);
+        let number = u128::from_be_bytes(first);
+        LowerBound(
+            (number >> 64) as u64,
+            number as u64,
+            SmallVec::from_slice(name),
+        )
+    }
+}
+
+/// Why a walk has ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum WalkEnd {
+    /// The range has no more rows.
+    Complete,
+    /// The caller had enough.
+    Stopped,
+    /// Nothing is known beyond this bound.
+    Unknown(Vec<u8>),
+}
+
+impl CachedRows {
+    /// Holds no row. If it `is_known`, the key has none.
+    pub fn new(is_known: bool) -> CachedRows {
+        let first = Piece::new(b"", is_known);
+        CachedRows {
+            weight: first.weight(),
+            first,
+            others: BTreeMap::new(),
+            hand: None,
+        }
+    }
+
+    /// The memory that it takes.
+    pub fn weight(&self) -> usize {
+        self.weight
+    }
+
+    pub fn is_one_piece(&self) -> bool {
+        self.others.is_empty()
+    }
+
+    /// The stored form of a row, which is empty if the row is absent. `None` if that is unknown.
+    pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        let piece = self.pieces_down_from(&LowerBound::of(name)).next()?;
+        let (at, is_there) = piece.find(name);
+        let entry = piece.entry(at);
+        entry.is_known.then(|| {
+            piece.note_use();
+            if is_there { entry.value } else { &[] }
+        })
+    }
+
+    /// Sets a row, or removes it if `value` is empty.
+    pub fn put(&mut self, name: &[u8], value: &[u8]) {
+        if value.len() > LONGEST_ROW {
+            *self = CachedRows::new(false);
+        } else if name.len() < LONGEST_NAME && !self.change(name, |piece| piece.put(name, value)) {
+            self.mark_known(name, &[name, &[0]].concat());
+            self.change(name, |piece| piece.put(name, value));
+        }
+    }
+
+    /// Records that `rows` are all visible rows of `[from, to)`.
+    pub fn fill<'r>(
+        &mut self,
+        from: &[u8],
+        to: &[u8],
+        rows: impl Iterator<Item = (&'r [u8], &'r [u8])>,
+    ) {
+        if from < to {
+            self.mark_known(from, to);
+            rows.for_each(|(name, value)| self.put(name, value));
+        }
+    }
+
+    /// Calls `each` with the rows of `[from, to)` in ascending order, until it returns false.
+    pub fn walk_up(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut each: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> WalkEnd {
+        let bound = LowerBound::of(from);
+        let later =
+            std::iter::once_with(|| self.others.range((Excluded(&bound), Unbounded))).flatten();
+        let first = self
+            .pieces_down_from(&bound)
+            .take(1)
+            .map(|piece| (piece, piece.find(from).0));
+        for (piece, start) in first.chain(later.map(|(_, piece)| (piece, 0))) {
+            piece.note_use();
+            for entry in (start..piece.len()).map(|at| piece.entry(at)) {
+                if entry.name >= to {
+                    return WalkEnd::Complete;
+                } else if !entry.is_known {
+                    return WalkEnd::Unknown(entry.name.max(from).to_vec());
+                } else if !entry.value.is_empty()
+                    && entry.name >= from
+                    && !each(entry.name, entry.value)
+                {
+                    return WalkEnd::Stopped;
+                }
+            }
+        }
+        WalkEnd::Complete
+    }
+
+    /// Like [`CachedRows::walk_up`], in descending order.
+    pub fn walk_down(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut each: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> WalkEnd {
+        let mut reached = to;
+        for piece in self.pieces_down_from(&LowerBound::of(to)) {
+            piece.note_use();
+            let (at, is_bound) = piece.find(to);
+            for entry in (0..at + usize::from(!is_bound))
+                .rev()
+                .map(|at| piece.entry(at))
+            {
+                if !entry.is_known {
+                    return WalkEnd::Unknown(reached.to_vec());
+                } else if !entry.value.is_empty()
+                    && entry.name >= from
+                    && !each(entry.name, entry.value)
+                {
+                    return WalkEnd::Stopped;
+                } else if entry.name <= from {
+                    return WalkEnd::Complete;
+                }
+                reached = entry.name;
+            }
+        }
+        WalkEnd::Complete
+    }
+
+    /// Evicts the next piece, unless it was used since the last round. Returns false when a round is over.
+    pub fn evict_next(&mut self) -> bool {
+        let next = match self.hand.take() {
+            None => Some(LowerBound::of(b"")),
+            Some(last) => self
+                .others
+                .range((Excluded(*last), Unbounded))
+                .next()
+                .map(|(bound, _)| bound.clone()),
+        };
+        let Some(bound) = next else { return false };
+        self.change(&bound.2, |piece| {
+            if !piece.take_use() {
+                *piece = Piece::new(&bound.2, false);
+            }
+        });
+        self.hand = Some(Box::new(bound));
+        true
+    }
+
+    fn mark_known(&mut self, from: &[u8], to: &[u8]) {
+        let mut next = Some(LowerBound::of(from));
+        while let Some(bound) = next.filter(|bound| &bound.2[..] < to) {
+            let mut later = self.others.range((Excluded(&bound), Unbounded));
+            next = later
+                .next()
+                .map(|(next, _)| next.clone())
+                .filter(|next| &next.2[..] <= to);
+            let end = next.is_none().then_some(to);
+            self.change(&bound.2, |piece| piece.mark_known(&bound.2, end));
+        }
+    }
+
+    /// The piece that contains a name, and those before it.
+    fn pieces_down_from<'s>(
+        &'s self,
+        name: &LowerBound,
+    ) -> impl Iterator<Item = &'s Piece> + use<'s> {
+        self.others
+            .range(..=name)
+            .rev()
+            .map(|(_, piece)| piece)
+            .chain([&self.first])
+    }
+
+    /// Changes the piece that contains `name`, and splits or drops it if that is due.
+    fn change<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Piece) -> T) -> T {
+        let name = LowerBound::of(name);
+        let piece = self
+            .others
+            .range_mut(..=&name)
+            .next_back()
+            .map_or(&mut self.first, |(_, piece)| piece);
+        self.weight -= piece.weight();
+        let result = change(piece);
+        let upper = piece.split();
+        self.weight += piece.weight();
+        if let Some(upper) = upper {
+            self.weight += upper.weight();
+            self.others
+                .insert(LowerBound::of(upper.entry(0).name), upper);
+        } else if piece.is_bare() {
+            let (bound, is_known) = (LowerBound::of(piece.entry(0).name), piece.entry(0).is_known);
+            let before = self.pieces_down_from(&bound).nth(1);
+            if before.is_some_and(|it| it.entry(it.len() - 1).is_known == is_known) {
+                self.weight -= self.others.remove(&bound).map_or(0, |piece| piece.weight());
+            }
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,195 @@
+//! Neighbouring rows of a collection, packed into one buffer.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A piece with more entries, or more bytes, is split.
+const MOST: (usize, usize) = if cfg!(test) { (6, 200) } else { (64, 4096) };
+
+/// Entries in the order of their names. The first one is named after the piece's lower bound.
+#[derive(Debug, Default)]
+pub(super) struct Piece {
+    /// Names and values in the order of their arrival. What was replaced stays until the buffer is full.
+    bytes: Vec<u8>,
+    places: Vec<Place>,
+    /// The bytes that entries refer to.
+    live: usize,
+    is_used: AtomicBool,
+}
+
+/// Describes all names from its own up to that of the next entry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Interval<'a> {
+    pub name: &'a [u8],
+    /// The stored form of the row with this name. Empty if there is none.
+    pub value: &'a [u8],
+    /// Whether the interval is known to hold no other row. Otherwise nothing is known of it.
+    pub is_known: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    start: u32,
+    value_len: u32,
+    name_len: u16,
+    is_known: bool,
+}
+
+impl Place {
+    fn len(self) -> usize {
+        usize::from(self.name_len) + self.value_len as usize
+    }
+}
+
+impl Piece {
+    /// A piece without rows.
+    pub fn new(bound: &[u8], is_known: bool) -> Piece {
+        let mut piece = Piece::default();
+        piece.insert(0, bound, b"", is_known);
+        piece
+    }
+
+    pub fn len(&self) -> usize {
+        self.places.len()
+    }
+
+    /// The memory that it takes, with its place in a half-full tree.
+    pub fn weight(&self) -> usize {
+        self.bytes.capacity() + self.places.capacity() * size_of::<Place>() + 3 * size_of::<Piece>()
+    }
+
+    #[inline]
+    pub fn entry(&self, at: usize) -> Interval<'_> {
+        let place = self.places[at];
+        let (name, value) =
+            self.bytes[place.start as usize..][..place.len()].split_at(place.name_len.into());
+        Interval {
+            name,
+            value,
+            is_known: place.is_known,
+        }
+    }
+
+    /// The entry whose interval contains `name`, and whether it has that name.
+    pub fn find(&self, name: &[u8]) -> (usize, bool) {
+        let name_of = |place: &Place| &self.bytes[place.start as usize..][..place.name_len.into()];
+        match self
+            .places
+            .binary_search_by(|place| name_of(place).cmp(name))
+        {
+            Ok(at) => (at, true),
+            Err(next) => (next.saturating_sub(1), false),
+        }
+    }
+
+    /// Whether the piece is one interval without a row.
+    pub fn is_bare(&self) -> bool {
+        matches!(self.places[..], [Place { value_len: 0, .. }])
+    }
+
+    pub fn note_use(&self) {
+        self.is_used.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether it was used since the last call.
+    pub fn take_use(&mut self) -> bool {
+        std::mem::take(self.is_used.get_mut())
+    }
+
+    /// Sets a row, or removes it if `value` is empty. Returns false, and does nothing, if its interval is unknown.
+    pub fn put(&mut self, name: &[u8], value: &[u8]) -> bool {
+        let (at, is_there) = self.find(name);
+        let place = self.places[at];
+        if !place.is_known {
+            return false;
+        }
+        if is_there && place.value_len as usize == value.len() {
+            self.bytes[place.start as usize + name.len()..][..value.len()].copy_from_slice(value);
+        } else if is_there {
+            self.live -= self.places.remove(at).len();
+            if !value.is_empty() || at == 0 || !self.places[at - 1].is_known {
+                self.insert(at, name, value, true);
+            }
+            if self.bytes.capacity() > 4 * self.live + 256 {
+                self.compact(0);
+            }
+        } else if !value.is_empty() {
+            self.insert(at + 1, name, value, true);
+        }
+        true
+    }
+
+    /// Marks `[from, to)` as known; without `to`, up to the end of the piece.
+    pub fn mark_known(&mut self, from: &[u8], to: Option<&[u8]>) {
+        let start = self.cut(from);
+        let end = match to {
+            Some(to) => self.cut(to),
+            None => self.len(),
+        };
+        self.places[start..end]
+            .iter_mut()
+            .for_each(|place| place.is_known = true);
+        self.places
+            .dedup_by(|next, kept| next.value_len == 0 && next.is_known == kept.is_known);
+        self.live = self.places.iter().map(|place| place.len()).sum();
+    }
+
+    /// Splits off the upper half, if the piece is too large.
+    pub fn split(&mut self) -> Option<Piece> {
+        if self.len() <= MOST.0 && (self.live <= MOST.1 || self.len() <= 2) {
+            return None;
+        }
+        let half = self.len() / 2;
+        let upper = self.copy_of(&self.places[half..], 0);
+        *self = self.copy_of(&self.places[..half], 0);
+        Some(upper)
+    }
+
+    /// Has an interval begin at `name`, and returns it.
+    fn cut(&mut self, name: &[u8]) -> usize {
+        let (at, is_there) = self.find(name);
+        if is_there {
+            return at;
+        }
+        self.insert(at + 1, name, b"", self.places[at].is_known);
+        at + 1
+    }
+
+    fn insert(&mut self, at: usize, name: &[u8], value: &[u8], is_known: bool) {
+        let len = name.len() + value.len();
+        if self.bytes.len() + len > self.bytes.capacity() {
+            self.compact(len + self.live.min(MOST.1) / 2);
+        }
+        let place = Place {
+            start: self.bytes.len() as u32,
+            value_len: value.len() as u32,
+            name_len: name.len() as u16,
+            is_known,
+        };
+        self.places.insert(at, place);
+        self.bytes.extend_from_slice(name);
+        self.bytes.extend_from_slice(value);
+        self.live += len;
+    }
+
+    fn compact(&mut self, spare: usize) {
+        *self = self.copy_of(&self.places, spare);
+    }
+
+    /// A piece of some of the entries, with room for `spare` bytes more.
+    fn copy_of(&self, places: &[Place], spare: usize) -> Piece {
+        let live = places.iter().map(|place| place.len()).sum();
+        let mut bytes = Vec::with_capacity(live + spare);
+        let moved = places.iter().map(|place| {
+            let start = bytes.len() as u32;
+            bytes.extend_from_slice(&self.bytes[place.start as usize..][..place.len()]);
+            Place { start, ..*place }
+        });
+        let places = moved.collect();
+        Piece {
+            bytes,
+            places,
+            live,
+            is_used: self.is_used.load(Ordering::Relaxed).into(),
+        }
+    }
+}

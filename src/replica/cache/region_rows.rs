@@ -1,0 +1,301 @@
+//! The rows of a region as commands see them: from the cache, else from pending rows and the store, without what clears hide.
+
+mod ranges;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use self::ranges::Scan;
+use super::ranks::LARGE;
+use super::row_cache::{RowCache, read_stored, unpack, without_hidden};
+use crate::base::budget::Budget;
+use crate::base::id::Db;
+use crate::base::kind::Kind;
+use crate::causality::text::Paged;
+use crate::causality::{Cell, Clock, KeySummary, Text};
+use crate::model::compact::CompactLimits;
+use crate::model::look::RowPage;
+use crate::model::view::{CellScroll, KeyUsage};
+use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
+use crate::replica::long_work::{LongWork, ROW_BYTES};
+use crate::replica::pages::Pages;
+use crate::replica::region::{RegionState, row_hash};
+use crate::storage::Store;
+
+/// Rows of one region, whose lock the caller holds.
+pub struct RegionRows<'a> {
+    cache: &'a RowCache,
+    store: &'a dyn Store,
+    pages: &'a Pages,
+    state: &'a RegionState,
+    long_work: &'a Arc<LongWork>,
+}
+
+impl<'a> RegionRows<'a> {
+    /// The rows of the region that has this `state`.
+    pub fn new(
+        (cache, store, pages): (&'a RowCache, &'a dyn Store, &'a Pages),
+        state: &'a RegionState,
+        long_work: &'a Arc<LongWork>,
+    ) -> Self {
+        RegionRows {
+            cache,
+            store,
+            pages,
+            state,
+            long_work,
+        }
+    }
+
+    /// A row with what is hidden of it, as it is stored or will be.
+    pub fn with_hidden(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let Some(kin) = RowKey::kin(row) else {
+            return Ok(Arc::default());
+        };
+        let head = self.cache.head(self.store, kin)?;
+        if RowKey::is_head(row) {
+            Ok(head)
+        } else if head.is_ended() || self.state.clear.is_some() {
+            unpack(&self.uncached(row)?)
+        } else {
+            self.element(row)
+        }
+    }
+
+    /// A row other than a head, without what its key hides.
+    fn element(&self, row: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let Some(kin) = RowKey::kin(row) else {
+            return Ok(Arc::default());
+        };
+        let shown = |head: &Cell, stored: &[u8]| {
+            Ok(without_hidden(unpack(stored)?, head.hides().as_deref()))
+        };
+        let cached = self.cache.read_rows(kin, |head, rows| {
+            Some(shown(head, rows.get(&row[kin.len() - 1..])?))
+        });
+        if let Some(cell) = cached {
+            self.cache.count_hit();
+            return cell;
+        }
+        let head = self.cache.head(self.store, kin)?;
+        if head.summary().is_none() {
+            return Ok(Arc::default());
+        }
+        self.cache.count_miss();
+        let stored = self.uncached(row)?;
+        self.cache.put_element(row, &stored);
+        shown(&head, &stored)
+    }
+
+    fn uncached(&self, row: &[u8]) -> Result<Bytes, Fault> {
+        let pending = self
+            .state
+            .pending
+            .borrow_mut()
+            .get(row, self.cache.latest());
+        pending.map_or_else(|| read_stored(self.store, row), Ok)
+    }
+
+    #[inline]
+    fn spend(&self, rows: usize) -> Result<(), Fault> {
+        self.state.effort.spend(rows, self.long_work)
+    }
+
+    fn spent_on(&self, page: Result<RowPage, Fault>) -> Result<RowPage, Fault> {
+        page.and_then(|page| self.spend(page.0.len()).map(|()| page))
+    }
+}
+
+impl ReadText for RegionRows<'_> {
+    fn source(&mut self) -> &mut dyn RowSource {
+        self
+    }
+}
+
+impl RowSource for RegionRows<'_> {
+    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        self.spend(1)?;
+        self.state.check_fence(row)?;
+        let clear = self.state.clear.as_ref();
+        if !RowKey::is_head(row) {
+            return Ok(without_hidden(self.element(row)?, clear));
+        }
+        let cell = without_hidden(self.cache.head(self.store, row)?, clear);
+        if self.is_doubtful(&cell) {
+            self.with_sound_facts(row, cell)
+        } else {
+            Ok(cell)
+        }
+    }
+
+    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        let page = self.page(Scan::new(from, to, false), limit);
+        self.spent_on(page)
+    }
+
+    fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
+        let page = self.page(Scan::new(from, to, true), limit);
+        self.spent_on(page)
+    }
+
+    fn outermost(&mut self, kin: &[u8], last: bool) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+        self.spend(1)?;
+        self.cached_end(kin, last)
+    }
+
+    fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
+        let state = self.state;
+        if self.is_large(row)? {
+            state.ranks.borrow_mut().rank(self, row)
+        } else {
+            rank::walked(self, row)
+        }
+    }
+
+    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
+        let state = self.state;
+        if self.is_large(kin)? {
+            state.ranks.borrow_mut().at_rank(self, kin, rank)
+        } else {
+            rank::found(self, kin, rank)
+        }
+    }
+
+    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+        self.scrolled(Scan::new(from, to, false))
+    }
+
+    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
+        self.scrolled(Scan::new(from, to, true))
+    }
+
+    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
+        self.spend(1 + range.len() / ROW_BYTES)?;
+        self.pages.read(paged, range)
+    }
+
+    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
+        self.pages.open(paged)
+    }
+
+    fn text_sizes(&self) -> TextSizes {
+        self.pages.sizes()
+    }
+
+    fn budget(&self) -> Option<Arc<Budget>> {
+        Some(self.pages.budget().clone())
+    }
+
+    fn clock(&self, _: &[u8]) -> Clock {
+        self.state.clock.clone()
+    }
+
+    fn chance(&mut self) -> u64 {
+        self.cache.chance()
+    }
+
+    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
+        self.cache.access_stats().of(db, key, now)
+    }
+
+    fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
+        self.cache.access_stats().restore(db, key, now, usage);
+    }
+
+    fn stream_block(&self) -> u64 {
+        self.cache.stream_block()
+    }
+
+    fn compact_limits(&self) -> CompactLimits {
+        self.cache.compact_limits()
+    }
+}
+
+impl RegionRows<'_> {
+    /// Whether rank counts are used for this row's collection. Never after a failed commit: they
+    /// may include uncommitted rows.
+    fn is_large(&mut self, row: &Bytes) -> Result<bool, Fault> {
+        let Some((head, (tag, _))) = RowKey::head_of(row).zip(RowKey::split(row)) else {
+            return Ok(false);
+        };
+        let head = self.head(&head)?;
+        let part = tag.kind().and_then(|kind| head.summary()?.part(kind));
+        Ok(part.is_some_and(|part| part.count > LARGE) && !self.cache.has_failed())
+    }
+
+    /// Whether a clear of the region has come since a key's summary was made.
+    fn is_doubtful(&self, head: &Cell) -> bool {
+        self.state.clear.is_some()
+            && head
+                .summary()
+                .is_some_and(|summary| summary.under != self.state.under)
+    }
+
+    /// The head row, with a key summary that reflects the region's clear.
+    fn with_sound_facts(&self, row: &Bytes, mut head: Arc<Cell>) -> Result<Arc<Cell>, Fault> {
+        let (Some(clear), Some(summary)) = (&self.state.clear, head.summary()) else {
+            return Ok(head);
+        };
+        let mut sound = if summary
+            .parts
+            .iter()
+            .all(|part| part.lies_within(clear, &self.state.clock))
+        {
+            KeySummary {
+                parts: Default::default(),
+                ..summary.clone()
+            }
+        } else {
+            self.recount(row, &head, &head, &[])?
+        };
+        sound.under = self.state.under;
+        Arc::make_mut(&mut head).set_summary(Some(Box::new(sound)));
+        Ok(head)
+    }
+
+    /// Counts a key's rows anew: its head row was `before` and will be `after`, and of its other rows these are `touched`.
+    pub fn recount(
+        &self,
+        row: &Bytes,
+        before: &Cell,
+        after: &Cell,
+        touched: &[TouchedRow],
+    ) -> Result<KeySummary, Fault> {
+        let fresh = summarize::fresh_clears(before, after).fold(Clock::new(), |mut all, clear| {
+            all.join(clear);
+            all
+        });
+        let mut summary = summarize::recount(before, after);
+        let mut count = |row: &[u8], cell: &Arc<Cell>| {
+            let left = without_hidden(cell.clone(), Some(&fresh));
+            summarize::count_row(&mut summary, row, &left, |row, cell| {
+                row_hash(self.cache.seed, row, cell)
+            });
+        };
+        let mut from = RowKey::element(row, Kind::Hash.tag(), b"");
+        let end = RowKey::after_key(row);
+        // There may be as many of them as rows.
+        let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
+        loop {
+            let (rows, next) = self.stored(&Scan::new(&from, &end, false), RECOUNTED_AT_ONCE)?;
+            let page = self.shown(before, rows)?;
+            page.iter()
+                .filter(|(row, _)| !changes.contains(row))
+                .for_each(|(row, cell)| count(row, cell));
+            match next {
+                Some(next) => from = next,
+                None => break,
+            }
+        }
+        touched
+            .iter()
+            .for_each(|touched| count(&touched.row, &touched.after));
+        Ok(summary)
+    }
+}
+
+/// Rows that are read in one go when a key is counted anew.
+const RECOUNTED_AT_ONCE: usize = 1_000;

@@ -1,0 +1,321 @@
+//! Range reads of a key's rows: from the cache as far as it knows the range, and then from the store with pending rows laid over it.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::RegionRows;
+use crate::base::scratch::carve;
+use crate::causality::Cell;
+use crate::model::look::RowPage;
+use crate::model::row::after;
+use crate::model::view::CellScroll;
+use crate::model::{Fault, RowKey};
+use crate::replica::cache::elements::{LONGEST_NAME, WalkEnd};
+use crate::replica::cache::row_cache::{decode_shared, without_hidden};
+use crate::storage::{Space, StoreError};
+
+/// The least number of rows that are read from the store at once: a queue's next pop will want them.
+const READ_AHEAD: usize = if cfg!(test) { 2 } else { 32 };
+/// The rows, and their bytes, that a scroll takes from the cache. It reads the others from the store when they are asked for.
+const SCROLLED_FROM_CACHE: (usize, usize) = if cfg!(test) {
+    (5, 1_000)
+} else {
+    (1_024, 256 << 10)
+};
+
+/// A row key, and the stored form of its cell.
+type StoredRow = (Bytes, Bytes);
+
+/// The rows `[from, to)` of one key, and the order in which to read them.
+#[derive(Clone)]
+pub(super) struct Scan {
+    from: Bytes,
+    to: Bytes,
+    descends: bool,
+}
+
+impl Scan {
+    pub fn new(from: &Bytes, to: &Bytes, descends: bool) -> Scan {
+        Scan {
+            from: from.clone(),
+            to: to.clone(),
+            descends,
+        }
+    }
+
+    /// The bound at which to go on after a row.
+    fn beyond(&self, row: &Bytes) -> Bytes {
+        if self.descends {
+            row.clone()
+        } else {
+            after(row)
+        }
+    }
+
+    fn start_at(&mut self, bound: Bytes) {
+        *if self.descends {
+            &mut self.to
+        } else {
+            &mut self.from
+        } = bound;
+    }
+
+    fn end_at(&mut self, bound: Bytes) {
+        *if self.descends {
+            &mut self.from
+        } else {
+            &mut self.to
+        } = bound;
+    }
+
+    /// The length of what all its row keys begin with, if the cache can hold the range.
+    fn prefix_len(&self) -> Option<usize> {
+        let len = RowKey::kin(&self.from)?.len() - 1;
+        let fits = self.from.len().max(self.to.len()) < LONGEST_NAME + len;
+        (fits && self.to.starts_with(&self.from[..len])).then_some(len)
+    }
+}
+
+impl RegionRows<'_> {
+    /// Up to `limit` rows of a range without what clears hide, and where to go on if there may be more.
+    pub(super) fn page(&self, mut scan: Scan, limit: usize) -> Result<RowPage, Fault> {
+        let (head, limit) = (self.head_of_range(&scan)?, limit.max(1));
+        let (mut rows, end) = self.cached(&mut scan, (limit, usize::MAX));
+        let mut next = None;
+        if matches!(end, WalkEnd::Unknown(_)) {
+            let (read, rest) = self.read_through(&head, &scan, limit - rows.len())?;
+            rows.extend(read);
+            next = rest;
+        }
+        if rows.len() >= limit {
+            rows.truncate(limit);
+            next = rows.last().map(|(row, _)| scan.beyond(row));
+        }
+        Ok((self.shown(&head, rows)?, next))
+    }
+
+    /// The first or last row that begins with `kin`, if the cache knows it.
+    pub(super) fn cached_end(
+        &self,
+        kin: &[u8],
+        descends: bool,
+    ) -> Result<Option<(Bytes, Arc<Cell>)>, Fault> {
+        let Some((tag, key)) = kin.split_last() else {
+            return Ok(None);
+        };
+        let (from, to) = joined(kin, b"", &[key, &[tag.saturating_add(1)]]);
+        let mut scan = Scan { from, to, descends };
+        let head = self.head_of_range(&scan)?;
+        Ok(self
+            .shown(&head, self.cached(&mut scan, (1, usize::MAX)).0)?
+            .pop())
+    }
+
+    /// All rows of a range as they are now.
+    pub(super) fn scrolled(&self, mut scan: Scan) -> Result<CellScroll, Fault> {
+        let head = self.head_of_range(&scan)?;
+        let (cached, end) = self.cached(&mut scan, SCROLLED_FROM_CACHE);
+        match (&end, cached.last()) {
+            (WalkEnd::Stopped, Some((row, _))) => scan.start_at(scan.beyond(row)),
+            // So that repeated scrolls come to be served from memory.
+            (WalkEnd::Unknown(_), _) => drop(self.read_through(&head, &scan, READ_AHEAD)?),
+            _ => {}
+        }
+        let rest = (end != WalkEnd::Complete).then(|| {
+            let stored = if scan.descends {
+                self.store.scroll_back(Space::Data, &scan.from, &scan.to)
+            } else {
+                self.store.scroll(Space::Data, &scan.from, &scan.to)
+            };
+            lay_over(stored, self.pending_in(&scan), scan.descends)
+        });
+        let (clear, hides) = (self.state.clear.clone(), head.hides().map(Cow::into_owned));
+        let pages = self
+            .state
+            .has_pages
+            .then(|| self.pages.freeze())
+            .transpose()?;
+        let show = move |read: Result<StoredRow, Fault>| {
+            let (row, stored) = read?;
+            let cell = without_hidden(decode_shared(stored)?, clear.as_ref());
+            let mut cell = without_hidden(cell, hides.as_ref());
+            if let Some(pages) = pages.as_ref().filter(|_| cell.has_large()) {
+                pages.resolve(Arc::make_mut(&mut cell), usize::MAX)?;
+            }
+            Ok((!cell.is_empty()).then_some((row, cell)))
+        };
+        let rows = cached.into_iter().map(Ok).chain(rest.into_iter().flatten());
+        Ok(Box::new(rows.map(show).filter_map(Result::transpose)))
+    }
+
+    fn head_of_range(&self, scan: &Scan) -> Result<Arc<Cell>, Fault> {
+        self.state.check_fence(&scan.from)?;
+        let kin =
+            RowKey::kin(&scan.from).ok_or_else(|| Fault::Store("a range of no key".into()))?;
+        self.cache.head(self.store, kin)
+    }
+
+    /// Takes rows from the cache, up to a number and a size. Where it knows no more, `scan` is left with the rest.
+    fn cached(&self, scan: &mut Scan, (count, size): (usize, usize)) -> (Vec<StoredRow>, WalkEnd) {
+        let (mut rows, mut bytes) = (Vec::new(), 0);
+        if scan.from >= scan.to {
+            return (rows, WalkEnd::Complete);
+        }
+        let Some(len) = scan.prefix_len() else {
+            return (rows, WalkEnd::Unknown(Vec::new()));
+        };
+        let ((prefix, from), to) = (scan.from.split_at(len), &scan.to[len..]);
+        let take = |name: &[u8], value: &[u8]| {
+            rows.push(joined(prefix, name, &[value]));
+            bytes += value.len();
+            rows.len() < count && bytes < size
+        };
+        let end = self.cache.read_rows(&scan.from[..=len], |_, cached| {
+            Some(if scan.descends {
+                cached.walk_down(from, to, take)
+            } else {
+                cached.walk_up(from, to, take)
+            })
+        });
+        if let Some(WalkEnd::Unknown(name)) = &end {
+            scan.start_at([prefix, name].concat().into());
+        }
+        (rows, end.unwrap_or(WalkEnd::Unknown(Vec::new())))
+    }
+
+    /// Like [`RegionRows::stored`], but caches the visible rows, and some that follow them.
+    fn read_through(
+        &self,
+        head: &Cell,
+        scan: &Scan,
+        limit: usize,
+    ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
+        self.cache.count_miss();
+        let Some((len, (first, end))) = scan.prefix_len().zip(RowKey::kin_of(&scan.from)) else {
+            return self.stored(scan, limit);
+        };
+        let mut read = scan.clone();
+        read.end_at(if scan.descends {
+            first
+        } else {
+            end.max(scan.to.clone())
+        });
+        let (mut rows, next) = self.stored(&read, limit.max(READ_AHEAD))?;
+        if head.hides().is_some() || self.state.clear.is_some() {
+            let mut visible = self.shown(head, rows.clone())?.into_iter().peekable();
+            rows.retain(|(row, _)| visible.next_if(|(shown, _)| shown == row).is_some());
+        }
+        if let Some(next) = &next {
+            read.end_at(next.clone());
+        }
+        self.cache.change_rows(&scan.from[..=len], |cached| {
+            let rows = rows.iter().map(|(row, value)| (&row[len..], &value[..]));
+            cached.fill(&read.from[len..], &read.to[len..], rows);
+        });
+        rows.retain(|(row, _)| (&scan.from..&scan.to).contains(&row));
+        Ok((
+            rows,
+            next.filter(|next| scan.from < *next && *next < scan.to),
+        ))
+    }
+
+    /// The first `limit` stored rows of a range, hidden ones too, with the pending rows among them; and where to go on if
+    /// there may be more.
+    pub(super) fn stored(
+        &self,
+        scan: &Scan,
+        limit: usize,
+    ) -> Result<(Vec<StoredRow>, Option<Bytes>), Fault> {
+        let stored = if scan.descends {
+            self.store
+                .range_back(Space::Data, &scan.from, &scan.to, limit)
+        } else {
+            self.store.range(Space::Data, &scan.from, &scan.to, limit)
+        };
+        let stored = stored.map_err(|error| Fault::Store(error.to_string()))?;
+        let last = stored.last().filter(|_| stored.len() >= limit);
+        let next = last.map(|(row, _)| scan.beyond(&Bytes::copy_from_slice(row)));
+        let mut read = scan.clone();
+        if let Some(next) = &next {
+            read.end_at(next.clone());
+        }
+        let rows = lay_over(
+            stored.into_iter().map(Ok),
+            self.pending_in(&read),
+            scan.descends,
+        );
+        Ok((rows.collect::<Result<_, _>>()?, next))
+    }
+
+    fn pending_in(&self, scan: &Scan) -> Vec<StoredRow> {
+        let mut pending =
+            self.state
+                .pending
+                .borrow_mut()
+                .range(&scan.from, &scan.to, self.cache.latest());
+        if scan.descends {
+            pending.reverse();
+        }
+        pending
+    }
+
+    /// Decodes rows of the key of `head`, without what clears hide.
+    pub(super) fn shown(
+        &self,
+        head: &Cell,
+        rows: Vec<StoredRow>,
+    ) -> Result<Vec<(Bytes, Arc<Cell>)>, Fault> {
+        let (hides, mut shown) = (head.hides(), Vec::with_capacity(rows.len()));
+        for (row, stored) in rows {
+            let cell = without_hidden(decode_shared(stored)?, self.state.clear.as_ref());
+            let cell = without_hidden(cell, hides.as_deref());
+            if !cell.is_empty() {
+                shown.push((row, cell));
+            }
+        }
+        Ok(shown)
+    }
+}
+
+/// Copies a row key of two parts, and what follows it, without an allocation.
+fn joined(prefix: &[u8], name: &[u8], rest: &[&[u8]]) -> StoredRow {
+    let len = prefix.len() + name.len();
+    let mut both = carve(
+        len + rest.iter().map(|part| part.len()).sum::<usize>(),
+        |out| {
+            [prefix, name]
+                .iter()
+                .chain(rest)
+                .for_each(|part| out.extend_from_slice(part));
+        },
+    );
+    (both.split_to(len), both)
+}
+
+/// The stored rows of a key except its head, with pending rows in their place. They are copies, since a slice would keep the
+/// store's block alive.
+fn lay_over(
+    stored: impl Iterator<Item = Result<StoredRow, StoreError>>,
+    pending: Vec<StoredRow>,
+    descends: bool,
+) -> impl Iterator<Item = Result<StoredRow, Fault>> {
+    let (mut stored, mut pending) = (stored.peekable(), pending.into_iter().peekable());
+    let next = move || match (stored.peek(), pending.peek()) {
+        (Some(Ok((row, _))), Some((other, _))) if other == row || (other < row) != descends => {
+            if other == row {
+                stored.next();
+            }
+            pending.next().map(Ok)
+        }
+        (None, _) => pending.next().map(Ok),
+        _ => stored.next().map(|found| {
+            let (row, value) = found.map_err(|error| Fault::Store(error.to_string()))?;
+            Ok(joined(&row, b"", &[&value]))
+        }),
+    };
+    std::iter::from_fn(next).filter(
+        |read| !matches!(read, Ok((row, value)) if value.is_empty() || RowKey::is_head(row)),
+    )
+}

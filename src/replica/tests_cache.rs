@@ -1,0 +1,81 @@
+//! What the cache spares the store, and that it never changes an answer.
+
+use super::collections::{add, members, remove, sweep};
+use super::*;
+use crate::base::rng::Rng;
+
+#[test]
+fn a_collection_is_read_without_the_store_whatever_came_and_went() {
+    let (store, replica) = new(1);
+    add(&replica, "k", "kept").unwrap();
+    let replica = stop_and_start(&store, &replica, 2);
+    assert_eq!(members(&replica, "k"), ["kept"]);
+    let (misses, bytes) = (replica.cache_misses(), replica.cache_bytes());
+    assert!(misses > 0, "the first read after a start");
+    for n in 0..1_000 {
+        add(&replica, "k", &format!("m{}", n + 1)).unwrap();
+        remove(&replica, "k", &format!("m{n}")).unwrap();
+    }
+    assert_eq!(members(&replica, "k"), ["kept", "m1000"]);
+    assert_eq!(replica.cache_misses(), misses);
+    assert!(replica.cache_bytes() < bytes + 1_000);
+}
+
+#[test]
+fn a_name_that_is_used_again_does_not_pass_over_its_former_rows() {
+    let deletions: [fn(&Replica); 2] = [
+        |replica| drop(run(replica, |draft| draft.remove(b"k")).unwrap()),
+        |replica| assert!(replica.clear(REGION, false, drop).unwrap().is_some()),
+    ];
+    for delete in deletions {
+        let (_, replica) = new(1);
+        (0..100).for_each(|n| drop(add(&replica, "k", &format!("m{n}")).unwrap()));
+        delete(&replica);
+        add(&replica, "k", "z").unwrap();
+        let (from, to) = (row("k"), RowKey::after_key(&row("k")));
+        let (rows, next) = replica
+            .rows(&replica.regions.lock(REGION))
+            .range(&from, &to, 2)
+            .unwrap();
+        assert_eq!((rows.len(), next, replica.cache_misses()), (1, None, 0));
+    }
+}
+
+#[test]
+fn uncommitted_elements_are_read_whenever_the_cache_evicts() {
+    for seed in 0..30 {
+        let (mut rng, (_, replica), mut model) = (Rng::new(seed), new(1), BTreeSet::new());
+        for _ in 0..400 {
+            let (name, choice) = (format!("m{}", rng.below(40)), rng.below(100));
+            let change = |draft: &mut Draft| {
+                let (kind, ttl) = (Kind::Set, Ttl::Set(Deadline::Never));
+                let (done, expected) = match choice {
+                    0..=1 => (draft.remove(b"k")?, !std::mem::take(&mut model).is_empty()),
+                    2..=39 => (
+                        draft.remove_element(b"k", kind, name.as_bytes())?,
+                        model.remove(&name),
+                    ),
+                    _ => {
+                        draft.begin(b"k", kind)?;
+                        (
+                            draft.put_element(b"k", kind, name.as_bytes(), Bytes::new(), ttl)?,
+                            model.insert(name),
+                        )
+                    }
+                };
+                assert_eq!(done, expected, "seed {seed}");
+                Ok::<(), Fault>(())
+            };
+            replica
+                .update(REGION, 0, change, None::<fn(Delta, bool)>)
+                .unwrap();
+            match rng.below(20) {
+                0 => sweep(&replica),
+                1..=2 => drop(replica.committer.commit_pending()),
+                3..=5 => replica.set_cache_bytes(rng.below(6_000)),
+                6..=9 => assert!(members(&replica, "k").iter().eq(&model), "seed {seed}"),
+                _ => {}
+            }
+        }
+    }
+}
