@@ -28,6 +28,8 @@ pub async fn clear(
         at: Instant::now() + coordinator.timeout * TIMEOUTS * 3,
         is_fixed: false,
     };
+    // Owners that stall under load are taken for dead. If that interrupts the first attempt, they get time to come back.
+    let mut patient_until = None;
     loop {
         let (fenced, unfenced): (Vec<Region>, Vec<Region>) = {
             let view = coordinator.view.load();
@@ -38,7 +40,7 @@ pub async fn clear(
         if fenced.is_empty() {
             return Ok(Vec::new());
         }
-        let why = match try_to_clear(coordinator, fenced, &mut deadline).await {
+        let why = match try_to_clear(coordinator, fenced, &mut deadline, patient_until).await {
             Ok(dots) => {
                 *regions = unfenced;
                 return Ok(dots);
@@ -47,6 +49,7 @@ pub async fn clear(
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
+        patient_until.get_or_insert(Instant::now() + coordinator.timeout * 2);
         if is_overdue(coordinator, deadline.at) {
             return Err(Box::new(Finished::not_done(why)));
         }
@@ -68,6 +71,7 @@ async fn try_to_clear(
     coordinator: &Arc<Coordinator>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
+    patient_until: Option<Instant>,
 ) -> Result<Vec<(Region, Dot)>, Ended> {
     let mut runner = Runner::new(coordinator, Quorum::PLAIN);
     let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
@@ -78,7 +82,9 @@ async fn try_to_clear(
             .filter(|_| view.reaches_majority(region))
         {
             Some(node) => node,
-            None if coordinator.is_view_fresh() => return Err(Ended::Aborted),
+            None if coordinator.is_view_fresh() || Some(Instant::now()) < patient_until => {
+                return Err(Ended::Aborted);
+            }
             None => return Err(Ended::with(Finished::not_done(WriteError::NoMajority))),
         };
         runner.enlist(node);
