@@ -2,46 +2,75 @@
 # redynamo beside redis-server (AOF, everysec): the same load on both in turn, several rounds, and the ratios of
 # throughput, latency percentiles and server CPU per operation.
 #
-#   benches/compare.sh [--nodes 3 [--standalone]] [--metrics | --kvrocks | --peer valkey-server] [--long] [--rounds 3]
-#                      [--requests 300000] [--keys 1000000] [--tests "set get incr mset"] [--pipelines "1 16"] [-- directives]
+#   benches/compare.sh [--nodes 3 [--cluster]] [--metrics | --kvrocks | --peer valkey-server] [--short] [--rounds 5]
+#                      [--requests 1500000] [--keys 1000000] [--churn 1000000] [--memory MB] [--threads "1 2 4"]
+#                      [--tests "set get incr mset"] [--pipelines "1 16"] [-- directives]
+#
+# Every key is set first, and runs are long enough for flushes and merges to count.
 #
 # --nodes 3     three nodes (N=3 R=2 W=2) beside a primary with two replicas, where each SET is followed by WAIT 1; CPU is
-#               that of all processes. Tests are set and get (benches/load.rs). Each key goes to its coordinator, as from a
-#               cluster client; with --standalone it goes to any node, which forwards two of three.
-# --long        sets every key first, and sends 1,500,000 requests a run, so that flushes and merges count.
+#               that of all processes. Tests are set, get (benches/load.rs) and bullmq. Commands go to the plain port
+#               of any node, which forwards two of three; with --cluster each key goes to its coordinator.
+# --short       begins empty, with 300,000 requests a run and no churn. It flatters a store on disk.
+# --memory      limits both servers to so many MB, and takes keys of ten times that size. For --kvrocks.
+# --threads     repeats the comparison with each of these values of io-threads.
 # --peer        another program in the place of redis-server.
 # --metrics     the other server is redynamo built to count nothing: the ratio of CPU per operation is what metrics cost.
 # --kvrocks     it is that, which keeps its data on disk as well; it must be on the PATH.
 #
 # Tests are those of redis-benchmark (set, get, incr, mset, hset, sadd, zadd, lpush, lpop, rpush, rpop, spop, ...), and hget,
 # sismember, zscore, xadd and locks (benches/locks.py: SET NX PX, then the script that lets the lock go; at pipeline 1 always).
+# Real work is measured after --churn rounds of it: logins (hashes that are written, read, deleted and expire), limiter (a
+# sliding window of 100 calls for each of 100 users), and bullmq (jobs a second, benches/steps.mjs; at pipeline 1 only).
 #
 # Needs redis-server and redis-benchmark (Debian: redis-server, redis-tools). Builds what it runs, unless REDYNAMO and
 # REDYNAMO_LOAD name those programs. Machines are noisy: read the medians, and the ratios before the absolute figures.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-rounds=3 requests= keys=1000000 clients=50 bytes=100 tests= pipelines="1 16"
-nodes=1 long= standalone= other=redis peer=redis-server directives=()
+rounds=5 churn= memory= threads= given=("$@") requests= keys=1000000 clients=50 bytes=100 tests= pipelines="1 16"
+nodes=1 long=1 standalone=1 other=redis peer=redis-server directives=()
 while [ $# -gt 0 ]; do
     case "$1" in
         --metrics) other=unmeasured; shift; continue ;;
         --kvrocks) other=kvrocks; shift; continue ;;
         --long) long=1; shift; continue ;;
         --standalone) standalone=1; shift; continue ;;
+        --short) long=; shift; continue ;;
+        --cluster) standalone=; shift; continue ;;
         --) directives=("${@:2}"); break ;;
         --rounds) rounds=$2 ;; --requests) requests=$2 ;; --keys) keys=$2 ;; --tests) tests=$2 ;; --pipelines) pipelines=$2 ;;
-        --nodes) nodes=$2 ;; --peer) peer=$2 ;;
+        --nodes) nodes=$2 ;; --peer) peer=$2 ;; --churn) churn=$2 ;; --memory) memory=$2 ;; --threads) threads=$2 ;;
         *) echo "unknown option $1" >&2; exit 2 ;;
     esac
     shift 2
 done
+if [ -n "$threads" ] && [ -z "${COMPARED_THREADS:-}" ]; then
+    for count in $threads; do
+        echo "io-threads $count"
+        COMPARED_THREADS=$count benches/compare.sh "${given[@]}"
+    done
+    exit
+fi
+peer_options=()
+if [ -n "${COMPARED_THREADS:-}" ]; then
+    directives+=(--io-threads "$COMPARED_THREADS")
+    if [ "$other" = kvrocks ]; then peer_options+=(--workers "$COMPARED_THREADS"); else peer_options+=(--io-threads "$COMPARED_THREADS"); fi
+fi
+if [ -n "$memory" ]; then
+    [ "$other" = kvrocks ] || { echo "--memory needs --kvrocks" >&2; exit 2; }
+    keys=$((memory * 10 * 1048576 / (bytes + 16)))
+    directives+=(--maxmemory "${memory}mb")
+    # Kvrocks has no overall limit: half goes to its block cache, and half to its four write buffers.
+    peer_options+=(--rocksdb.block_cache_size $((memory / 2)) --rocksdb.write_buffer_size $((memory / 8)))
+fi
 case "$nodes $other" in
+    "1 redis") : "${tests:=get set incr hset sadd zadd lpush lpop xadd mset logins limiter bullmq}" ;;
     "1 "*) : "${tests:=set get incr mset}" ;;
-    "3 redis") : "${tests:=set get}" ;;
+    "3 redis") : "${tests:=set get bullmq}" ;;
     *) echo "--nodes is 1, or 3 beside Redis" >&2; exit 2 ;;
 esac
-if [ -n "$long" ]; then : "${requests:=1500000}"; else : "${requests:=300000}"; fi
+if [ -n "$long" ]; then : "${requests:=1500000}" "${churn:=1000000}"; else : "${requests:=300000}" "${churn:=0}"; fi
 for tool in "$peer" redis-benchmark redis-cli; do
     command -v "$tool" >/dev/null || { echo "$tool is needed (Debian: redis-server redis-tools)" >&2; exit 2; }
 done
@@ -74,13 +103,13 @@ serve() { # program port peer-port directives...
 
 serve_peer() { # port directives...
     mkdir "$work/$1"
-    "$peer" --port "$1" --bind 127.0.0.1 --dir "$work/$1" --save "" --appendonly yes --appendfsync everysec "${@:2}" >/dev/null &
+    "$peer" --port "$1" --bind 127.0.0.1 --dir "$work/$1" --save "" --appendonly yes --appendfsync everysec "${peer_options[@]}" "${@:2}" >/dev/null &
 }
 
 other_port=$(free_port)
 case "$other" in
     redis) serve_peer "$other_port" --repl-diskless-sync-delay 0 ;;
-    kvrocks) mkdir "$work/other"; kvrocks --port "$other_port" --bind 127.0.0.1 --dir "$work/other" --log-dir "$work/other" >/dev/null & ;;
+    kvrocks) mkdir "$work/other"; kvrocks --port "$other_port" --bind 127.0.0.1 --dir "$work/other" --log-dir "$work/other" "${peer_options[@]}" >/dev/null & ;;
     unmeasured) serve "$work/unmeasured" "$other_port" "$(free_port)" ;;
 esac
 other_pids+=("$!")
@@ -127,32 +156,59 @@ sum() { # name file program
 ticks() { sum "$1" stat '{ sum += $14 + $15 }'; }
 hz=$(getconf CLK_TCK)
 
+LOGINS="redis.call('HSET', KEYS[1], 'user', ARGV[1], 'token', KEYS[2], 'role', 'member') redis.call('EXPIRE', KEYS[1], 60)
+    redis.call('DEL', KEYS[2]) return redis.call('HGETALL', KEYS[3])"
+LIMITER="local now = redis.call('INCR', KEYS[2]) redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now - 10000)
+    redis.call('ZADD', KEYS[1], now, now) return redis.call('ZCARD', KEYS[1])"
+
+# Prints BullMQ's jobs a second, errors and jobs.
+bullmq() { # ports seconds jobs-before
+    local found
+    mapfile -t found < <(cd tests/clients && python3 -B -c 'import libraries as it
+print(it.install_node("node", it.HERE / "package.json"), it.node_programs() / "node", sep="\n")' | tail -2)
+    JOBS_BEFORE=$3 NODE_MODULES=${found[0]} "${found[1]}" benches/steps.mjs bullmq bull "$2" ${1//,/ }
+}
+
+wear() { # name ports test
+    case "$churn $3" in
+        "0 "*) ;;
+        *bullmq) bullmq "$2" 0 "$churn" ;;
+        *logins | *limiter) run "$1" "$2" "$3" 16 "$churn" ;;
+    esac >/dev/null
+}
+
 # What redis-benchmark is to send for a test: a command of its own, or one that it has a name for.
-asked() {
+asked() { # test port
     local any=__rand_int__
     case "$1" in
         hget) echo "HGET myhash element:$any" ;;
         sismember) echo "SISMEMBER myset element:$any" ;;
         zscore) echo "ZSCORE myzset element:$any" ;;
         xadd) echo "XADD mystream * field value:$any" ;;
+        logins) echo "EVALSHA $(redis-cli -p "$2" script load "$LOGINS") 3 login:$any login:$any login:$any $any" ;;
+        limiter) echo "-r 100 EVALSHA $(redis-cli -p "$2" script load "$LIMITER") 2 window:$any calls" ;;
         *) echo "-t $1" ;;
     esac
 }
 
 # One run: prints "throughput p50 p99 p99.9 cpu-us-per-operation".
 run() { # name port test pipeline count
-    local before figures
+    local before figures errors count=$5
     before=$(ticks "$1")
-    if [ "$nodes" = 3 ]; then
+    if [ "$3" = bullmq ]; then
+        read -r figures errors count < <(bullmq "$2" 5 0)
+        [ "$errors" = 0 ] || { echo "BullMQ had $errors errors" >&2; exit 1; }
+        figures="${figures%.*} 0 0 0"
+    elif [ "$nodes" = 3 ]; then
         figures=$(load "$1" --test "$3" --pipeline "$4" --requests "$5")
     elif [ "$3" = locks ]; then
         figures=$(benches/locks.py "$2" "$5" "$clients" "$keys" | summary)
     else
-        local -a words; read -ra words <<<"$(asked "$3")"
+        local -a words; read -ra words <<<"$(asked "$3" "$2")"
         figures=$(redis-benchmark -h 127.0.0.1 -p "$2" -P "$4" -n "$5" -c "$clients" -r "$keys" -d "$bytes" "${words[@]}" \
             2>/dev/null | summary)
     fi
-    awk -v cpu=$(($(ticks "$1") - before)) -v hz="$hz" -v count="$5" \
+    awk -v cpu=$(($(ticks "$1") - before)) -v hz="$hz" -v count="$count" \
         '{ printf "%s %.2f\n", $0, cpu * 1000000 / hz / count }' <<<"$figures"
 }
 
@@ -171,6 +227,9 @@ for pipeline in $pipelines; do
     for test in $tests; do
         count=$requests
         [ "$test" = mset ] && count=$((requests / 5))
+        [ "$test" != bullmq ] || [ "$pipeline" = 1 ] || continue
+        wear other "$other_port" "$test"
+        wear ours "$ours_ports" "$test"
         : >"$work/other.txt"; : >"$work/ours.txt"
         for _ in $(seq "$rounds"); do
             run other "$other_port" "$test" "$pipeline" "$count" >>"$work/other.txt"

@@ -1,4 +1,5 @@
-// The queues of steps.py: `node steps.mjs bullmq|bull PREFIX SECONDS PORT...` prints jobs per second and the number of errors.
+// The queues of steps.py: `node steps.mjs bullmq|bull PREFIX SECONDS PORT...` prints jobs per second, and the numbers of errors and of jobs.
+// JOBS_BEFORE in the environment has it complete so many jobs first.
 
 import { createRequire } from 'node:module'
 import path from 'node:path'
@@ -38,8 +39,9 @@ for (const { worker, add } of addresses.map({ bullmq, bull }[name])) {
   })
   await Promise.all(Array.from({ length: BACKLOG }, add))
 }
-await sleep(WARM_UP)
+do await sleep(WARM_UP)
+while (completed < Number(process.env.JOBS_BEFORE ?? 0) && errors === 0)
 const [before, began] = [completed, performance.now()]
 await sleep(seconds * 1000)
-console.log(((completed - before) * 1000) / (performance.now() - began), errors)
+console.log(((completed - before) * 1000) / (performance.now() - began), errors, completed)
 process.exit(0)

@@ -75,7 +75,7 @@ def queues(options: argparse.Namespace) -> bool:
             for prefix in PREFIXES * options.rounds:
                 with start(options, count) as running:
                     words = [libraries.node_programs() / "node", HERE / "steps.mjs", library.lower(), prefix, options.seconds]
-                    rate, failed = subprocess.check_output(
+                    rate, failed, _ = subprocess.check_output(
                         [str(word) for word in [*words, *running.ports]],
                         env={**os.environ, "NODE_MODULES": str(modules)}, timeout=options.seconds + nodes.PATIENCE,
                     ).split()
