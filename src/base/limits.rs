@@ -32,6 +32,8 @@
 //! | blocking work | 32 threads | waits; each caller has one piece at a time |
 //! | expired keys; purged rows | 200; 1,000 per turn and region | the next turn, 0.1 s later |
 //! | lines of `MONITOR` of one script; on their way to peers | 8 MiB each | left out, and logged |
+//! | changed keys for polling peers; invalidations for one client | 8 MiB each | all keys are invalidated |
+//! | tracked keys | `tracking-table-max-keys`; 1/16 of `maxmemory` | some are invalidated |
 //! | log lines of one kind | 50 in 10 s | counted and left out |
 //! | traces for a collector | 1,000 per batch | not sent |
 //! | slow log; error codes | `slowlog-max-len`; 128 | the oldest goes; counted together |

@@ -31,6 +31,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | CLEAR_DOTS
     | BACKUP_CATALOG
     | STEPS
+    | TRACKING
     | BACKUP_FORMAT_2
     | SHARED_STATE;
 
@@ -51,6 +52,9 @@ pub const BACKUP_FORMAT_2: u64 = 1 << 23;
 
 /// The node answers [`crate::peer::Request::Step`].
 pub const STEPS: u64 = 1 << 18;
+
+/// The node answers [`crate::peer::Request::KeyLog`], reads the writer of a command, and lists the keys that a script reads.
+pub const TRACKING: u64 = 1 << 26;
 
 /// Not among [`FEATURES`]: the node is set to `spread-coordinators`.
 pub const SPREADS_COORDINATORS: u64 = 1 << 19;

@@ -473,6 +473,11 @@ impl ClusterView {
             .is_some_and(|standing| standing.member.features & feature != 0)
     }
 
+    /// Whether all members announce a feature.
+    pub fn all_can(&self, feature: u64) -> bool {
+        self.nodes.keys().all(|node| self.can(*node, feature))
+    }
+
     /// Whether `node` is live and counts in quorums.
     pub fn counts(&self, node: NodeId) -> bool {
         self.nodes

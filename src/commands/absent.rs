@@ -22,8 +22,6 @@ const REASONS: &[(&str, &str)] = &[
 
 /// Commands that are known and always answer an error, by full name, with the reason or what to use in their place.
 const REFUSED: &[(&str, &str)] = &[
-    ("client|caching", NO_TRACKING),
-    ("client|tracking", NO_TRACKING),
     ("cluster|addslots", SHARES),
     ("cluster|addslotsrange", SHARES),
     ("cluster|bumpepoch", NO_EPOCHS),
@@ -77,8 +75,6 @@ const NO_ELECTIONS: &str =
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
 const NO_MODULES: &str = "there are no modules";
 const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
-const NO_TRACKING: &str =
-    "values must not be cached on the strength of it yet; CLIENT TRACKING OFF is accepted";
 
 const SHARES: &str = "nodes share the slots by their weights: DYNAMO JOIN gives a node its part, DYNAMO WEIGHT changes it";
 

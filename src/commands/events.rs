@@ -29,6 +29,14 @@ impl Classes {
     pub const KEYSPACE: Classes = Classes(1);
     /// `E`: to `__keyevent@<db>__:<event>`.
     pub const KEYEVENT: Classes = Classes(1 << 1);
+    /// `S`: to `__subkeyspace@<db>__:<key>`.
+    pub const SUBKEYSPACE: Classes = Classes(1 << 20);
+    /// `T`: to `__subkeyevent@<db>__:<event>`.
+    pub const SUBKEYEVENT: Classes = Classes(1 << 21);
+    /// `I`: to `__subkeyspaceitem@<db>__:<key>\n<field>`.
+    pub const SUBKEYSPACE_ITEM: Classes = Classes(1 << 22);
+    /// `V`: to `__subkeyspaceevent@<db>__:<event>|<key>`.
+    pub const SUBKEYSPACE_EVENT: Classes = Classes(1 << 23);
     /// `g`: what can be done to any key.
     pub const GENERIC: Classes = Classes(1 << 2);
     /// `$`
@@ -64,6 +72,10 @@ impl Classes {
         match letter {
             'K' => Classes::KEYSPACE,
             'E' => Classes::KEYEVENT,
+            'S' => Classes::SUBKEYSPACE,
+            'T' => Classes::SUBKEYEVENT,
+            'I' => Classes::SUBKEYSPACE_ITEM,
+            'V' => Classes::SUBKEYSPACE_EVENT,
             'g' => Classes::GENERIC,
             '$' => Classes::STRING,
             'l' => Classes::LIST,
@@ -82,9 +94,18 @@ impl Classes {
         self.0 & other.0 == other.0
     }
 
-    /// Whether any event is published. That requires `K` or `E`.
+    /// Whether any event is published. That requires a kind of channel.
     pub const fn any(self) -> bool {
-        self.0 & (Classes::KEYSPACE.0 | Classes::KEYEVENT.0) != 0
+        self.0 & (Classes::KEYSPACE.0 | Classes::KEYEVENT.0) != 0 || self.has_subkeys()
+    }
+
+    /// Whether subkey notifications are published.
+    pub const fn has_subkeys(self) -> bool {
+        let channels = Classes::SUBKEYSPACE.0
+            | Classes::SUBKEYEVENT.0
+            | Classes::SUBKEYSPACE_ITEM.0
+            | Classes::SUBKEYSPACE_EVENT.0;
+        self.0 & channels != 0
     }
 }
 
@@ -99,6 +120,21 @@ pub struct Event {
     pub db: Db,
     /// The key.
     pub key: Bytes,
+    /// The fields of a hash that it is about.
+    pub fields: Vec<Bytes>,
+}
+
+impl Event {
+    /// An event about a key as a whole.
+    pub fn new(class: Classes, name: Bytes, db: Db, key: &Bytes) -> Event {
+        Event {
+            class,
+            name,
+            db,
+            key: key.clone(),
+            fields: Vec::new(),
+        }
+    }
 }
 
 /// What a call has made of keys since the draft was saved, as events in Redis' order.
@@ -140,48 +176,62 @@ pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
     for became in draft.changed_since() {
-        let Ok(RowKey { db, key, .. }) = RowKey::decode(became.head.clone()) else {
+        let Ok(row) = RowKey::decode(became.head.clone()) else {
             continue;
         };
-        let mut add = |class, name: &'static str| {
-            events.push(Event {
-                class,
-                name: name.into(),
-                db,
-                key: key.clone(),
-            })
+        let Some(event) = of_expired(&row, &became, now) else {
+            continue;
         };
-        if became.has_expired(now) {
-            add(Classes::EXPIRED, "expired");
-        } else if became.lacks_ended_fields(now) {
-            add(Classes::HASH, "hexpired");
-            if kind_of_head(&became.after, now).is_none() {
-                add(Classes::GENERIC, "del");
-            }
-        }
+        let is_emptied = event.class == Classes::HASH && kind_of_head(&became.after, now).is_none();
+        events.push(event);
+        events.extend(
+            is_emptied.then(|| Event::new(Classes::GENERIC, "del".into(), row.db, &row.key)),
+        );
     }
     events
+}
+
+/// The event for the expired key or fields that a change has removed.
+fn of_expired(row: &RowKey, became: &Became, now: u64) -> Option<Event> {
+    if became.has_expired(now) {
+        return Some(Event::new(
+            Classes::EXPIRED,
+            "expired".into(),
+            row.db,
+            &row.key,
+        ));
+    }
+    of_fields(row, "hexpired", became.expired_fields(now))
+}
+
+fn of_fields(row: &RowKey, name: &'static str, fields: Vec<Bytes>) -> Option<Event> {
+    (!fields.is_empty()).then(|| Event {
+        fields,
+        ..Event::new(Classes::HASH, name.into(), row.db, &row.key)
+    })
 }
 
 /// The events that a call at `now` causes for one key.
 fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Event; 2]> {
     let (spec, db, key) = (call.spec, row.db, &row.key);
     let (before, after) = (ends(&became.before, now), ends(&became.after, now));
-    let mut events = SmallVec::new();
-    let mut add = |class, name: Bytes| {
-        events.push(Event {
-            class,
-            name,
-            db,
-            key: key.clone(),
-        })
-    };
+    let mut events = SmallVec::from_iter(of_expired(row, became, now));
+    let event = |class, name| Event::new(class, name, db, key);
     let word = Bytes::from_static;
-    if became.has_expired(now) {
-        add(Classes::EXPIRED, word(b"expired"));
-    } else if became.lacks_ended_fields(now) {
-        add(Classes::HASH, word(b"hexpired"));
+    if let Some(Events::Fields(own)) = spec.events
+        && !became.rows.is_empty()
+    {
+        events.extend(before.is_none().then(|| event(Classes::NEW, word(b"new"))));
+        let own = own(call, became, now).into_iter();
+        events.extend(own.filter_map(|(name, fields)| of_fields(row, name, fields)));
+        events.extend(
+            after
+                .is_none()
+                .then(|| event(Classes::GENERIC, word(b"del"))),
+        );
+        return events;
     }
+    let mut add = |class, name| events.push(event(class, name));
     let class = class_of(spec);
     match (before, after) {
         (None, None) => {}
@@ -193,6 +243,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 }
                 Some(Events::Inner) => return events,
                 Some(Events::Edits(_) | Events::Computed(_)) => true,
+                Some(Events::Fields(_)) => false,
                 Some(
                     Events::Writes(_)
                     | Events::WritesList(_)
@@ -218,7 +269,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(Events::Moves(_, to)) => add(Classes::GENERIC, to.into()),
                 Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
-                Some(Events::Inner | Events::StoringInner) => {}
+                Some(Events::Inner | Events::StoringInner | Events::Fields(_)) => {}
                 _ if spec.has(Mark::MayAddNothing) && became.looks_as_before(now) => {}
                 Some(
                     Events::Writes(_)
@@ -247,12 +298,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
 
 /// The event of a command that ran as steps on several nodes.
 pub fn own(spec: &Spec, db: Db, key: &Bytes) -> Event {
-    Event {
-        class: class_of(spec),
-        name: own_event(spec),
-        db,
-        key: key.clone(),
-    }
+    Event::new(class_of(spec), own_event(spec), db, key)
 }
 
 /// The deadline of a key; none if the key does not exist.

@@ -108,6 +108,9 @@ impl Host for FakeHost {
     fn clients(&self) -> Vec<ClientFacts> {
         self.others.clone()
     }
+    fn has_client(&self, id: u64) -> bool {
+        self.others.iter().any(|it| it.session.id == id)
+    }
     fn kill(&self, clients: &[u64]) {
         self.killed.lock().unwrap().extend(clients);
     }

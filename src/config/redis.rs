@@ -301,7 +301,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("syslog-ident", SettingKind::Text, "redis", Fixed),
     ignored("tls-dh-params-file", SettingKind::Text, "", Live),
     ignored("tls-replication", SettingKind::Bool, "no", Live),
-    ignored("tracking-table-max-keys", int(0, LONG), "1000000", Live),
     hidden("use-exit-on-panic", SettingKind::Bool, "no", Live),
     hidden("watchdog-period", int(0, INT), "0", Live),
 ];

@@ -221,9 +221,9 @@ pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<Strin
     };
     if !word
         .chars()
-        .all(|class| "AKEmn".contains(class) || ALL.contains(class))
+        .all(|class| "AKEmnSTIV".contains(class) || ALL.contains(class))
     {
-        return Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".to_owned());
+        return Err("Invalid event class character. Use 'Ag$lshzxeKEtmdnSTIV'.".to_owned());
     }
     let given = |classes: &str| -> String {
         classes
@@ -233,7 +233,7 @@ pub(super) fn keyspace_events(words: &[String], _previous: &str) -> Result<Strin
     };
     let all = word.contains('A') || given(ALL) == ALL;
     let events = if all { "A".to_owned() } else { given(ALL) };
-    Ok(events + &given("nKEm"))
+    Ok(events + &given("nKEmSTIV"))
 }
 
 /// `replicaof`: a host and a port; `no one` means none.

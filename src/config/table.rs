@@ -498,6 +498,9 @@ const CLIENTS: &[Directive] = &[
         .cluster_wide()
         .unsplit()
         .doc("Which changes of keys are published to subscribers, as letters."),
+    ours("tracking-table-max-keys", int(0, LONG), "1000000", Live)
+        .cluster_wide()
+        .doc("Most keys that a node remembers for client-side caching; beyond that it invalidates some. 0: no limit."),
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .cluster_wide()
         .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it."),

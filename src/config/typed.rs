@@ -148,6 +148,8 @@ pub struct Config {
     pub busy_reply_threshold: u64,
     /// Milliseconds after which a script is ended; 0: never.
     pub script_timeout_ms: u64,
+    /// Most keys in the tracking table; 0: no limit.
+    pub tracked_keys: usize,
     /// Whether the costly assertions run too.
     pub check_invariants: bool,
     /// How long a node that stops waits for clients that it told to go elsewhere.
@@ -303,6 +305,7 @@ impl Config {
             keyspace_events: values.owned("notify-keyspace-events"),
             busy_reply_threshold: values.number("busy-reply-threshold")?,
             script_timeout_ms: values.number("script-timeout-ms")?,
+            tracked_keys: values.number("tracking-table-max-keys")?,
             check_invariants: values.yes("check-invariants"),
             shutdown_timeout: Duration::from_secs(values.number("shutdown-timeout")?),
             slowlog_slower_than: u64::try_from(values.number::<i64>("slowlog-log-slower-than")?)

@@ -251,6 +251,7 @@ impl Node {
                 }
                 .boxed()
             }
+            Request::KeyLog(from) => self.coordinator.tracking.clone().answer_poll(from).boxed(),
             Request::Publish(news) => now(Response::Number(self.coordinator.hear(&news) as u64)),
             Request::Describe => now(Response::Reply {
                 reply: self.description(),
@@ -608,6 +609,7 @@ fn concerns_no_rows(request: &Request) -> bool {
             | Request::Members(_)
             | Request::Probe { .. }
             | Request::Publish(_)
+            | Request::KeyLog(_)
             | Request::Listening(_)
             | Request::Server(_)
             | Request::Scripts(_)

@@ -226,6 +226,10 @@ impl Request {
                 out.put_u8(32);
                 put_news(news, out);
             }
+            Request::KeyLog(from) => {
+                out.put_u8(72);
+                from.encode(out);
+            }
             Request::Listening(asked) => {
                 out.put_u8(33);
                 put_listening(asked, out);
@@ -395,6 +399,7 @@ impl Request {
                 life: reader.u64()?,
             },
             32 => Request::Publish(read_news(reader)?),
+            72 => Request::KeyLog(Wire::decode(reader)?),
             33 => Request::Listening(read_listening(reader)?),
             66 => Request::Server(Wire::decode(reader)?),
             38 => Request::Scripts(read_notice(reader)?),
@@ -506,6 +511,7 @@ mod tests {
                     strict,
                     report,
                     trace: !report,
+                    writer: std::num::NonZeroU64::new(report.into()),
                 };
                 let mut wire = BytesMut::new();
                 Request::Execute {

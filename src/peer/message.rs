@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::awaited::Awaited;
 use super::batch::{Acknowledgement, ChangeBatch};
+use super::changed_keys::KeyLogPage;
 use super::export::FeedStep;
 use super::idempotency::IdempotencyId;
 use super::question::RowQuestion;
@@ -199,6 +200,8 @@ pub enum Request {
         /// Wait until it is synced.
         synced: bool,
     },
+    /// Which keys have changed, from this position of your key log on? Without one: where does the log end?
+    KeyLog(Option<u64>),
     /// A message for your subscribers.
     Publish(News),
     /// Which subscriptions does your node have?
@@ -313,6 +316,8 @@ pub enum Response {
     Lent(Loan),
     /// The answer to a request about steps.
     Step(Box<StepResponse>),
+    /// Keys that have changed.
+    KeyLog(KeyLogPage),
     /// Bytes of a loan.
     Bytes(Bytes),
     /// Done, and stored.

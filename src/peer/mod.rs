@@ -8,6 +8,7 @@
 
 mod awaited;
 mod batch;
+mod changed_keys;
 mod encoding;
 mod export;
 pub mod frame;
@@ -27,6 +28,7 @@ mod weight;
 
 pub use awaited::Awaited;
 pub use batch::{Acknowledgement, BatchWriter, ChangeBatch, Exception};
+pub use changed_keys::{ChangedKeys, KeyLogPage};
 pub use export::{FeedPlan, FeedStep};
 pub use idempotency::IdempotencyId;
 pub use message::{Leased, Request, Response};

@@ -5,6 +5,7 @@ use bytes::{BufMut, BytesMut};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::kind::Kind;
+use crate::base::wire::Wire;
 use crate::causality::Clock;
 use crate::commands::core::session::{MAX_ZONES, Quorum};
 use crate::model::Delta;
@@ -121,6 +122,10 @@ const TRACE: u8 = 8;
 const ZONES: u32 = 4;
 
 pub(super) fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
+    if let Some(writer) = quorum.writer {
+        out.put_slice(&WRITER_FOLLOWS);
+        writer.encode(out);
+    }
     let strict = match quorum.strict {
         None => 0,
         Some(false) => STRICT_KNOWN,
@@ -132,11 +137,17 @@ pub(super) fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     out.put_u8(strict | asked | quorum.zones.unwrap_or(0).min(MAX_ZONES) << ZONES);
 }
 
+/// No quorum is encoded like this. It is sent only while all members have [`TRACKING`](crate::cluster::TRACKING).
+const WRITER_FOLLOWS: [u8; 3] = [0, 0, STRICT];
+
 pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
     let asked = |n: u8| (n > 0).then_some(n);
-    let read = asked(reader.u8()?);
-    let write = asked(reader.u8()?);
-    let flags = reader.u8()?;
+    let (mut raw, mut writer) = ([reader.u8()?, reader.u8()?, reader.u8()?], None);
+    if raw == WRITER_FOLLOWS {
+        writer = Some(Wire::decode(reader)?);
+        raw = [reader.u8()?, reader.u8()?, reader.u8()?];
+    }
+    let (read, write, flags) = (asked(raw[0]), asked(raw[1]), raw[2]);
     let strict = (flags & STRICT_KNOWN != 0).then_some(flags & STRICT != 0);
     let zones = asked(flags >> ZONES);
     Ok(Quorum {
@@ -146,6 +157,7 @@ pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
         strict,
         report: flags & REPORT != 0,
         trace: flags & TRACE != 0,
+        writer,
     })
 }
 

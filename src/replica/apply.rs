@@ -418,6 +418,7 @@ impl Replica {
         region: Region,
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
+        self.observer.note_region(region);
         self.taps.note_clear(region, || self.stored_rows(region));
         let mut all = state.clear.clone().unwrap_or_default();
         all.join(clear);
@@ -512,6 +513,7 @@ impl Replica {
         if invariant::is_checking() {
             check_updates(state, region, &row_update, gained);
         }
+        self.observer.note_rows(region, &row_update);
         if self.taps.any() {
             self.taps
                 .note_rows(&mut self.rows(state), region, &row_update);

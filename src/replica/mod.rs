@@ -30,6 +30,7 @@ mod intent_log;
 mod long_work;
 mod mending;
 mod new_siblings;
+mod observer;
 mod open;
 mod outcome;
 mod pages;
@@ -74,6 +75,7 @@ pub use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
 pub use self::long_work::{LongWork, ROW_BYTES};
 pub use self::mending::LargeRows;
 pub use self::new_siblings::NewSiblings;
+pub use self::observer::{ObservedRow, RowObserver};
 pub use self::open::{Options, ReplicaOpenError};
 pub use self::pages::load_stored;
 pub use self::pages::{NewBlob, Pages, Prepared};
@@ -128,6 +130,7 @@ pub struct Replica {
     hints: Hints,
     pins: Pins,
     taps: Taps,
+    observer: observer::ObserverSlot,
     missed: MissedRows,
     arrivals: Arrivals,
     overgrown: Overgrown,

@@ -135,6 +135,7 @@ impl Replica {
             hints: Hints::open(store.clone(), options.partitions, intake.clone())?,
             pins: Default::default(),
             taps: Default::default(),
+            observer: Default::default(),
             missed: Default::default(),
             overgrown: Default::default(),
             new_siblings: Default::default(),

@@ -42,6 +42,7 @@ pub mod scripts;
 mod shared;
 pub mod step;
 pub mod trace;
+pub mod tracking;
 pub mod transfer;
 pub mod turnstile;
 pub mod under_way;

@@ -223,10 +223,15 @@ impl Coordinator {
     /// Sends a command to its coordinator. One that cannot be reached has done nothing: the next owner is asked, and if
     /// stand-ins count the next stand-in. One that does not answer may have done it: a write is sent again only if it is known not to have been done.
     pub(super) async fn forward(self: &Arc<Self>, region: Region, task: &mut Task) -> Finished {
-        if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
-            return resend::forward(self, region, task).await;
+        let finished = if task.hops == 0 && task.db != Db::OWN && self.view.load().has_steps() {
+            resend::forward(self, region, task).await
+        } else {
+            self.send(region, task, None).await
+        };
+        if let (Some(writer), CommandOutcome::Unknown(_)) = (task.quorum.writer, finished.outcome) {
+            self.tracking.table().note_unknown_write(writer);
         }
-        self.send(region, task, None).await
+        finished
     }
 
     /// Tries the coordinator, then the rest of the preference list; or `only` one node.
@@ -255,6 +260,9 @@ impl Coordinator {
             Some(node) => tried.is_empty().then_some(node),
             None => self.next_to_try(region, task, &tried),
         } {
+            let _unreported = self
+                .tracking
+                .running_at(&self.view.load(), node, region.partition);
             if node == self.view.load().me {
                 return Box::pin(self.run(Task {
                     hops: MAX_HOPS,

@@ -14,6 +14,7 @@ use super::Finished;
 use super::Started;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
+use super::tracking::Tracking;
 use super::under_way::{Progress, UnderWay};
 use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Health};
@@ -47,6 +48,8 @@ pub struct CoordinatorCore {
     pub throttle: Throttle,
     /// Where large work is under way.
     pub progress: Arc<Progress>,
+    /// Client-side caching.
+    pub tracking: Arc<Tracking>,
     /// Whether changes and questions travel in batches.
     batches: AtomicBool,
 }
@@ -68,6 +71,7 @@ impl CoordinatorCore {
             Box::new(under_way)
         }));
         Arc::new(CoordinatorCore {
+            tracking: Tracking::new(env.clone(), replica.clone(), &view, timeout),
             progress,
             batches: AtomicBool::new(true),
             env,
@@ -83,8 +87,10 @@ impl CoordinatorCore {
 
     /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
-        self.view.store(Arc::new(view));
-        *self.swapped.lock() = Instant::now();
+        let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
+        self.view.store(view.clone());
+        self.tracking.set_view(&view);
+        *swapped = Instant::now();
     }
 
     /// Sends each change and question by a call of its own, for simulations that tamper with single messages.

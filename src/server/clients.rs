@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
 use super::memory_shares::most_clients;
+use super::tracking::Mailbox;
 use crate::base::budget::Budget;
 use crate::base::headroom::HEADROOM;
 use crate::commands::{Session, Spec};
@@ -53,6 +54,8 @@ pub struct Client {
     pub is_idle: AtomicBool,
     /// Wakes the task that serves it.
     pub task: OnceLock<Waker>,
+    /// Invalidations that wait to be written.
+    pub mailbox: Mailbox,
     /// What changes with each batch of requests.
     pub state: Mutex<ClientState>,
 }
@@ -174,6 +177,7 @@ impl Clients {
             paused: AtomicBool::new(false),
             is_idle: AtomicBool::new(false),
             task: OnceLock::new(),
+            mailbox: Mailbox::default(),
             state: Mutex::new(state),
         });
         if self.entries.insert(id, client.clone()).is_none() {

@@ -9,6 +9,7 @@
 //! take the slow path.
 
 mod exchange;
+mod invalidations;
 mod large_replies;
 mod moving;
 mod pushes;
@@ -192,6 +193,10 @@ impl Server {
                 () = client.kill.notified() => {}
                 () = connection.run(socket, tls) => {}
             }
+            client.mailbox.close();
+            if connection.session.tracking.is_some() {
+                self.tracking.disable(id);
+            }
             drop(connection);
             self.clients.remove(id);
             self.logins.set_pending(id, false);
@@ -310,6 +315,7 @@ impl Connection {
         self.refresh();
         let mut began = Instant::now();
         self.turn.begin_batch();
+        self.put_invalidations();
         loop {
             match self.next_request(node) {
                 Ok(Some(request)) => {
@@ -373,6 +379,9 @@ impl Connection {
     ) -> Rest<'a> {
         let Decoded { called, args, .. } = request;
         self.session.is_followed = request.is_followed;
+        if self.session.tracking.is_some() {
+            self.prepare_tracking(node, called.as_ref().ok().copied());
+        }
         if self.session.multi.is_some() {
             self.altered = true;
             return Some(Box::pin(
@@ -626,7 +635,8 @@ impl Connection {
             != (own.monitors, own.notices, own.login.removals)
             || (&seen.name, &seen.lib_name, &seen.lib_ver, &seen.user)
                 != (&own.name, &own.lib_name, &own.lib_ver, &own.user);
-        if changed {
+        let options = |it: &Session| it.tracking.as_ref().map(|it| Arc::as_ptr(&it.options));
+        if changed || options(seen) != options(own) {
             state.session = own.clone();
         }
     }

@@ -98,6 +98,9 @@ impl Server {
         if let Err(error) = debug::admits(spec, session, &**self) {
             return done(error.into_reply());
         }
+        if session.tracking.is_some() {
+            self.track(node, session, &call, quorum);
+        }
         match spec.run {
             Handler::Read(_) | Handler::Write(_) => node.coordinator.start(Task {
                 is_followed: session.is_followed,
@@ -175,7 +178,16 @@ impl Server {
         let settings = spec
             .has(Mark::ChangesSettings)
             .then(|| self.cluster_values.lock().clone());
+        let tracked = session.tracking.as_ref().map(|it| it.options.clone());
         let reply = run(session).unwrap_or_else(CommandError::into_reply);
+        match (tracked, &session.tracking) {
+            (None, None) => {}
+            (Some(before), Some(now)) if Arc::ptr_eq(&before, &now.options) => {}
+            (Some(_), None) => self.stop_tracking(session),
+            (before, Some(now)) => {
+                return self.start_tracking(session, &now.options, before.is_none(), reply);
+            }
+        }
         let pauses = spec.has(Mark::Pauses) || spec.has(Mark::Unpauses);
         let change = if settings.is_some_and(|before| before != *self.cluster_values.lock()) {
             Some(SharedChange::Settings)

@@ -100,6 +100,10 @@ impl Host for Server {
             .collect()
     }
 
+    fn has_client(&self, id: u64) -> bool {
+        self.clients.get(id).is_some()
+    }
+
     fn kill(&self, clients: &[u64]) {
         clients
             .iter()
@@ -372,6 +376,10 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
 pub(super) fn configure(node: &Node, config: &Config) {
     node.coordinator.throttle.set_rules(rules(config));
     node.coordinator.quorums.set_zones(config.write_zones);
+    node.coordinator
+        .tracking
+        .table()
+        .set_max_keys(config.tracked_keys);
     node.coordinator.leases.set_on(config.read_leases);
     node.coordinator.given_leases.set_on(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);

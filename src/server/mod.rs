@@ -46,6 +46,7 @@ pub mod slots;
 pub mod starting;
 #[cfg(test)]
 mod testing;
+pub mod tracking;
 pub mod users;
 
 use std::sync::Arc;
@@ -60,6 +61,7 @@ use crate::commands::acl::{DenialLog, Users};
 use crate::commands::core::host::Pause;
 use crate::config::{ClusterValues, Settings};
 use crate::node::{CurrentNode, Node};
+use crate::replication::tracking::TrackingTable;
 use crate::tls::Tls;
 
 use self::clients::Clients;
@@ -113,6 +115,8 @@ pub struct Server {
     migrate_links: migrate::LinkPool,
     /// The subscriptions.
     pub pubsub: Arc<PubSub>,
+    /// The clients that cache, and their keys.
+    tracking: Arc<TrackingTable>,
     /// What the scripts that run command by command share.
     fallback_scripts: FallbackScripts,
     /// Activity counters.
@@ -163,6 +167,7 @@ impl Server {
         let pubsub = Arc::new(PubSub::new(settings.clone()));
         host::configure(&current.load(), &settings.config());
         current.load().coordinator.set_audience(pubsub.clone());
+        let tracking = current.load().coordinator.tracking.table();
         let spikes = Spikes::default();
         spikes.set_threshold(settings.config().latency_threshold_ms);
         let server = Arc::new(Server {
@@ -177,6 +182,7 @@ impl Server {
             migrate_links: migrate::LinkPool::default(),
             spikes,
             pubsub,
+            tracking,
             current,
             slow: SlowLog::new(&settings.config()),
             hot: HotKeys::default(),
@@ -210,7 +216,10 @@ impl Server {
         host::configure(&node, &self.settings.config());
         node.coordinator.set_audience(self.pubsub.clone());
         self.speak_for(&node);
+        let (former, tracking) = (self.node(), node.coordinator.tracking.clone());
         self.current.replace(node);
+        former.coordinator.tracking.set_table(Arc::default());
+        tracking.set_table(self.tracking.clone());
         self.apply_again();
         // A store that failed may have lost some.
         if let Err(error) = self.store_users(true) {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Server;
+use super::tracking::lists_reads;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
@@ -19,8 +20,8 @@ use crate::commands::scripting::ScriptCall;
 use crate::commands::{Call, Session, Spec};
 use crate::lua::{self, Called, Overseer, ScriptHost};
 use crate::node::Node;
-use crate::replication::scripts::running;
 use crate::replication::scripts::script::{self, ResolvedScript, needs_more, wants_more};
+use crate::replication::scripts::{read_keys, running};
 use crate::replication::{Finished, Started, Task};
 use crate::resp::{Arguments, Reply};
 
@@ -228,7 +229,7 @@ impl Calling {
     /// The task that runs the script in the region of the key `place`.
     fn task(&self, session: &Session, place: &Bytes) -> Task {
         let (keys, rest) = (self.keys(), self.rest());
-        script::task(
+        let mut task = script::task(
             session.db,
             self.quorum,
             &self.found,
@@ -236,7 +237,11 @@ impl Calling {
             session.caller(self.command()),
             place,
             (keys, rest),
-        )
+        );
+        if lists_reads(session, self.quorum) {
+            script::list_reads(&mut task);
+        }
+        task
     }
 
     /// Starts the script as one step over any keys, at the coordinator of the key `place`.
@@ -271,12 +276,23 @@ impl Calling {
                                 .finish(self.start_command_by_command(session))
                                 .await
                         }
-                        finished => finished,
+                        finished => self.for_client(&session, finished),
                     }
                 }))
             }
-            started => started,
+            Started::Done(finished) => Started::Done(self.for_client(session, finished)),
+            Started::Committed(finished, ticket) => {
+                Started::Committed(self.for_client(session, finished), ticket)
+            }
         }
+    }
+
+    /// Moves the keys that the script has read from its result to the tracking table.
+    fn for_client(&self, session: &Session, mut finished: Finished) -> Finished {
+        if lists_reads(session, self.quorum) {
+            finished.reply = read_keys::detach(finished.reply, &self.server.tracking, session.id);
+        }
+        finished
     }
 }
 

@@ -10,6 +10,7 @@ mod assertions;
 mod backup;
 mod batches;
 mod bucket;
+mod caching;
 mod certificates;
 mod cli;
 mod clients;

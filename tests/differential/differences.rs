@@ -26,7 +26,6 @@ const WORDS: &str = "help is drawn from the tables, in our own words";
 const LATER: &str = "Redis 7.2 brought it, the one compared with is 7.0";
 const DEPTH: &str =
     "each level takes room on the stack of a thread that serves clients: 200 are enough";
-const TRACKING: &str = "values must not be kept by clients that would never be told of a change";
 
 const DIFFERENCES: &[Difference] = &[
     Difference {
@@ -73,11 +72,6 @@ const DIFFERENCES: &[Difference] = &[
         line: "CLIENT SETINFO lib-name library",
         ours: "+OK\r\n",
         why: LATER,
-    },
-    Difference {
-        line: "CLIENT TRACKING on",
-        ours: "-ERR CLIENT TRACKING is not supported",
-        why: TRACKING,
     },
     Difference {
         line: "OBJECT ENCODING appended",

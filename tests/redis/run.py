@@ -30,13 +30,13 @@ import nodes  # noqa: E402
 
 REASONS = ROOT / "tests" / "redis" / "failures.md"
 RESULTS = ROOT / "target" / "redis-suite"
-# Those of which something can be said of a foreign server; client-side caching is not there yet.
+# Those of which something can be said of a foreign server.
 UNITS = """
     unit/protocol unit/keyspace unit/scan unit/info-command unit/type/string unit/type/incr unit/type/list unit/type/list-2
     unit/type/list-3 unit/type/set unit/type/zset unit/type/hash unit/type/stream unit/type/stream-cgroups unit/sort unit/expire
     unit/other unit/multi unit/quit unit/pubsub unit/slowlog unit/scripting unit/functions unit/introspection
     unit/introspection-2 unit/bitops unit/bitfield unit/geo unit/hyperloglog unit/lazyfree unit/wait unit/pause unit/querybuf
-    unit/networking unit/replybufsize integration/redis-cli
+    unit/networking unit/replybufsize unit/tracking integration/redis-cli
 """.split()
 # These start servers of their own, with their own settings.
 STARTING = ["unit/auth", "unit/acl", "unit/acl-v2", "unit/tls", "unit/dump"]

@@ -20,6 +20,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 mod addresses;
 mod anomalies;
 mod assertions;
+mod caching;
 mod campaign;
 mod catch_up;
 mod conflicts;

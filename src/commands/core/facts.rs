@@ -254,6 +254,8 @@ pub struct StatsFacts {
     pub patterns: u64,
     /// Shard channels likewise.
     pub shards: u64,
+    /// The tracking table.
+    pub tracking: TrackingFacts,
     /// Connections refused for want of room.
     pub rejected_connections: u64,
     /// Logins and commands that were refused, by the reason that ACL LOG gives.
@@ -429,4 +431,17 @@ pub struct Histogram {
     pub calls: u64,
     /// Microseconds, ascending, each with how many calls took at most that long; only where the count grows.
     pub cumulative: Vec<(u64, u64)>,
+}
+
+/// The size of the tracking table.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct TrackingFacts {
+    /// Clients with tracking on.
+    pub clients: usize,
+    /// Keys that they have read.
+    pub keys: usize,
+    /// Pairs of a key and a client.
+    pub items: usize,
+    /// Distinct prefixes of `BCAST`.
+    pub prefixes: usize,
 }

@@ -26,6 +26,8 @@ pub enum Mark {
     ChangesUsers,
     /// It may change what is stored about the settings of the cluster.
     ChangesSettings,
+    /// It changes which reads are tracked for client-side caching.
+    ChangesTracking,
     /// It ends a pause.
     Unpauses,
     /// It begins a pause, so it waits for the end of one.

@@ -66,6 +66,9 @@ pub trait Host: Send + Sync {
     /// All client connections of this node, in the order of their ids, as they were after their last command.
     fn clients(&self) -> Vec<ClientFacts>;
 
+    /// Whether this node has a connection with this id.
+    fn has_client(&self, id: u64) -> bool;
+
     /// Ends these connections at once. The caller ends its own by itself.
     fn kill(&self, clients: &[u64]);
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::call::Call;
@@ -11,6 +12,9 @@ use crate::model::Became;
 
 /// Names of events, in order.
 pub type EventNames = SmallVec<[&'static str; 2]>;
+
+/// Names of events, in order, each with the fields of a hash that it is about.
+pub type FieldEvents = SmallVec<[(&'static str, Vec<Bytes>); 2]>;
 
 /// The events of a write. `new`, `expired` and `del` follow from the change itself.
 #[derive(Debug, Clone, Copy)]
@@ -25,6 +29,8 @@ pub enum Events {
     Edits(&'static str),
     /// Like `Edits`, with names that depend on the call, the change and the time.
     Computed(fn(&Call, &Became, u64) -> EventNames),
+    /// Like `Computed`, with the fields for subkey notifications. An event without fields is not sent.
+    Fields(fn(&Call, &Became, u64) -> FieldEvents),
     /// It moves a key: the events of the source, and of the target.
     Moves(&'static str, &'static str),
     /// `expire` or `persist`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::caching::{ClientTracking, WriterId};
 use super::credential::{Credential, Login};
 use super::errors::{CommandError, NO_AUTH};
 use super::handling::Mark;
@@ -35,6 +36,8 @@ pub struct Quorum {
     pub report: bool,
     /// Whether it is to say what became of the command step by step.
     pub trace: bool,
+    /// The tracking client whose own change this is.
+    pub writer: Option<WriterId>,
 }
 
 impl Quorum {
@@ -46,6 +49,7 @@ impl Quorum {
         strict: None,
         report: false,
         trace: false,
+        writer: None,
     };
 
     /// Fills the unset fields of this quorum from `other`.
@@ -57,6 +61,7 @@ impl Quorum {
             strict: self.strict.or(other.strict),
             report: self.report || other.report,
             trace: self.trace || other.trace,
+            writer: self.writer.or(other.writer),
         }
     }
 }
@@ -221,6 +226,8 @@ pub struct Session {
     pub no_touch: bool,
     /// `CLIENT MAINT_NOTIFICATIONS`.
     pub notices: Notices,
+    /// `CLIENT TRACKING`.
+    pub tracking: Option<ClientTracking>,
     /// The transaction that it has begun.
     pub multi: Option<Multi>,
     /// Keys that must not change before it ends.

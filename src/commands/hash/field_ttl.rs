@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use smallvec::smallvec;
 
-use super::{read, text, write};
+use super::{field_events, read, text, write};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
-use crate::commands::core::notify::{EventNames, Events, growth};
+use crate::commands::core::notify::{Events, FieldEvents};
 use crate::commands::core::spec::{Flags, Spec};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
@@ -24,28 +24,28 @@ use crate::resp::Reply;
 pub const LATER: &[Spec] = &[
     ends("HEXPIRE", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| expire(c, d, When::EX))
         .doc("Ends fields of a hash after so many seconds.", "7.4.0", "O(N), N the number of fields")
-        .events(Events::Computed(expire_events)),
+        .events(Events::Fields(field_events::of_expiry)),
     ends("HPEXPIRE", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PX)
     })
     .doc("Ends fields of a hash after so many milliseconds.", "7.4.0", "O(N), N the number of fields")
-    .events(Events::Computed(expire_events)),
+    .events(Events::Fields(field_events::of_expiry)),
     ends("HEXPIREAT", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::EXAT)
     })
     .doc("Ends fields of a hash at a time in seconds.", "7.4.0", "O(N), N the number of fields")
-    .events(Events::Computed(expire_events)),
+    .events(Events::Fields(field_events::of_expiry)),
     ends("HPEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]", |c, d| {
         expire(c, d, When::PXAT)
     })
     .doc("Ends fields of a hash at a time in milliseconds.", "7.4.0", "O(N), N the number of fields")
-    .events(Events::Computed(expire_events)),
+    .events(Events::Fields(field_events::of_expiry)),
     write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
         .doc("Takes the end of fields of a hash away.", "7.4.0", "O(N), N the number of fields")
         .arity(-5)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
-        .events(Events::Edits("hpersist")),
+        .events(field_events::PERSIST),
     tells("HTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
         .doc("Returns in how many seconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
     tells("HPTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now)))
@@ -59,7 +59,7 @@ pub const LATER: &[Spec] = &[
         .arity(-5)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
-        .events(Events::Edits("hdel")),
+        .events(field_events::DELETE),
     write(
         "HGETEX",
         "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] \
@@ -70,7 +70,7 @@ pub const LATER: &[Spec] = &[
     .arity(-5)
     .flags(Flags::FAST)
     .access(&[&["RW", "access", "update"]])
-    .events(Events::Computed(getex_events)),
+    .events(Events::Fields(field_events::of_expiry)),
     write(
         "HSETEX",
         "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] \
@@ -81,7 +81,7 @@ pub const LATER: &[Spec] = &[
     .arity(-6)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
-    .events(Events::Computed(setex_events)),
+    .events(Events::Fields(setex_events)),
 ];
 
 const fn ends(
@@ -352,11 +352,6 @@ impl<'a> Setting<'a> {
     }
 }
 
-/// Whether an HSETEX says when its fields end.
-pub fn sets_end(call: &Call) -> bool {
-    Setting::parse(call, 0).is_ok_and(|setting| matches!(setting.ttl, Ttl::Set(Deadline::At(_))))
-}
-
 fn setex(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
     let Setting { there, ttl, pairs } = Setting::parse(call, now)?;
@@ -370,6 +365,8 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
     for pair in pairs.chunks_exact(2) {
         match ttl {
             Ttl::Set(end) if end <= Deadline::At(now) => {
+                // Written first, as in Redis, so that a new field has its events too.
+                super::set(draft, key, &pair[0], &Bytes::new())?;
                 draft.remove_element(key, Kind::Hash, &name_of(&pair[0]))?
             }
             _ => draft.put_element(key, Kind::Hash, &name_of(&pair[0]), kept(&pair[1]), ttl)?,
@@ -378,31 +375,14 @@ fn setex(call: &Call, draft: &mut Draft) -> Answer {
     Ok(Reply::Int(1))
 }
 
-/// An expiry in the past deletes the fields.
-fn expiry_event(became: &Became) -> &'static str {
-    if growth(became, Kind::Hash).is_lt() {
-        "hdel"
-    } else {
-        "hexpire"
+fn setex_events(call: &Call, _: &Became, now: u64) -> FieldEvents {
+    let Ok(Setting { ttl, pairs, .. }) = Setting::parse(call, now) else {
+        return FieldEvents::new();
+    };
+    let fields = || pairs.iter().step_by(2).cloned().collect();
+    let mut events: FieldEvents = smallvec![("hset", fields())];
+    if let Ttl::Set(Deadline::At(end)) = ttl {
+        events.push((if end <= now { "hdel" } else { "hexpire" }, fields()));
     }
-}
-
-fn expire_events(_: &Call, became: &Became, _: u64) -> EventNames {
-    smallvec![expiry_event(became)]
-}
-
-fn getex_events(call: &Call, became: &Became, _: u64) -> EventNames {
-    if call.arg(2).eq_ignore_ascii_case(b"PERSIST") {
-        smallvec!["hpersist"]
-    } else {
-        smallvec![expiry_event(became)]
-    }
-}
-
-fn setex_events(call: &Call, became: &Became, _: u64) -> EventNames {
-    if sets_end(call) {
-        smallvec!["hset", expiry_event(became)]
-    } else {
-        smallvec!["hset"]
-    }
+    events
 }

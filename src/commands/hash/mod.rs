@@ -2,6 +2,7 @@
 //! siblings of which reads show one, all increments count, and a write survives a concurrent
 //! removal.
 
+mod field_events;
 mod field_ttl;
 #[cfg(test)]
 mod tests;
@@ -10,7 +11,6 @@ use bytes::Bytes;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
-use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, Keys, Spec};
 use super::core::syntax::ArgumentKind;
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, scan};
@@ -33,7 +33,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
-        .events(Events::Edits("hset")),
+        .events(field_events::SET),
     write("HMSET", "key field value [field value ...]", hmset)
         .doc(
             "Writes fields of a hash; creates the key if need be.",
@@ -44,7 +44,7 @@ pub const TABLE: &[Spec] = &[
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
-        .events(Events::Edits("hset")),
+        .events(field_events::SET),
     write("HSETNX", "key field value", hsetnx)
         .doc(
             "Writes a field of a hash unless it is there.",
@@ -54,7 +54,7 @@ pub const TABLE: &[Spec] = &[
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
-        .events(Events::Edits("hset")),
+        .events(field_events::SET),
     write("HDEL", "key field [field ...]", hdel)
         .doc(
             "Removes fields of a hash.",
@@ -64,7 +64,7 @@ pub const TABLE: &[Spec] = &[
         .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
-        .events(Events::Edits("hdel")),
+        .events(field_events::DELETE),
     write("HINCRBY", "key field increment", hincrby)
         .doc(
             "Adds to the integer in a field, 0 if there is none; concurrent ones all count.",
@@ -74,7 +74,7 @@ pub const TABLE: &[Spec] = &[
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
-        .events(Events::Edits("hincrby")),
+        .events(field_events::INCREMENT),
     write("HINCRBYFLOAT", "key field increment", hincrbyfloat)
         .doc(
             "Adds to the number in a field, 0 if there is none; concurrent ones become siblings.",
@@ -84,7 +84,7 @@ pub const TABLE: &[Spec] = &[
         .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
-        .events(Events::Edits("hincrbyfloat"))
+        .events(field_events::INCREMENT_FLOAT)
         .argument_kinds(&[("increment", ArgumentKind::Double)]),
     read("HGET", "key field", hget)
         .doc("Returns a field of a hash.", "2.0.0", "O(1)")

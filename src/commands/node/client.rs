@@ -1,11 +1,7 @@
 //! `CLIENT`: what a connection says of itself and asks of the others.
-//!
-//! Deliberately absent: tracking. Asking for it is an error, since a client that believes in it would keep stale values.
-
-use bytes::Bytes;
 
 use super::connection::{check_name, is_plain};
-use super::{client_kill, client_list};
+use super::{client_kill, client_list, client_tracking};
 use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, misused};
@@ -18,14 +14,14 @@ use crate::resp::{Protocol, Reply};
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("CACHING", "<YES | NO>", Handler::Node(caching)).arity(3).doc(
-        "Says whether the next command's keys are tracked; refused here.",
+    sub("CACHING", "<YES | NO>", Handler::Session(client_tracking::caching)).arity(3).mark(Mark::ChangesTracking).doc(
+        "Says whether the next command's keys are tracked.",
         "6.0.0",
         "O(1)",
     ),
     sub("GETNAME", "", Handler::Node(get_name)).doc("Returns the connection's name.", "2.6.9", "O(1)"),
-    sub("GETREDIR", "", Handler::Node(get_redir)).doc(
-        "Returns which connection invalidations go to: -1, none.",
+    sub("GETREDIR", "", Handler::Node(client_tracking::get_redir)).doc(
+        "Returns which connection invalidations go to.",
         "6.0.0",
         "O(1)",
     ),
@@ -85,16 +81,17 @@ pub static TABLE: &[Spec] = &[
     sub(
         "TRACKING",
         "<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-        Handler::Node(tracking),
+        Handler::Session(client_tracking::tracking),
     )
+    .mark(Mark::ChangesTracking)
     .arity(-3)
     .doc(
-        "Turns server-assisted caching on or off; here it can only be off.",
+        "Turns server-assisted caching on or off.",
         "6.0.0",
         "O(1). Some options may introduce additional complexity.",
     ),
-    sub("TRACKINGINFO", "", Handler::Node(tracking_info)).doc(
-        "Describes server-assisted caching of this connection: off.",
+    sub("TRACKINGINFO", "", Handler::Node(client_tracking::info)).doc(
+        "Describes server-assisted caching of this connection.",
         "6.2.0",
         "O(1)",
     ),
@@ -260,37 +257,6 @@ fn unblock(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::Int(woken.into()))
 }
 
-fn tracking(call: &Call, _: &Session, _: &dyn Host) -> Answer {
-    if on_or_off(call.arg(2))? {
-        Err(
-            "ERR CLIENT TRACKING is not supported: values must not be cached on the strength of it"
-                .into(),
-        )
-    } else {
-        Ok(Reply::ok())
-    }
-}
-
-fn caching(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Err("ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
-        .into())
-}
-
-fn get_redir(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::Int(-1))
-}
-
-fn tracking_info(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::map([
-        (
-            "flags",
-            Reply::Set(vec![Reply::Bulk(Bytes::from_static(b"off"))]),
-        ),
-        ("redirect", Reply::Int(-1)),
-        ("prefixes", Reply::Array(Vec::new())),
-    ]))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -351,11 +317,6 @@ mod tests {
         let mut bench = Bench::new();
         bench.check("CLIENT GETREDIR", ":-1\r\n");
         bench.check("CLIENT TRACKING OFF", "+OK\r\n");
-        assert!(
-            bench
-                .run("CLIENT TRACKING ON")
-                .starts_with("-ERR CLIENT TRACKING is not supported")
-        );
         assert!(
             bench
                 .run("CLIENT CACHING YES")

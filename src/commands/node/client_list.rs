@@ -4,7 +4,9 @@ use std::fmt::Write;
 
 use bytes::Bytes;
 
+use super::client_tracking::redirect_of;
 use crate::base::num::parse_i64;
+use crate::commands::core::caching::TrackingMode;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::facts::ClientFacts;
@@ -182,7 +184,7 @@ pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
         },
     );
     field("user", &String::from_utf8_lossy(&session.user));
-    field("redir", &-1);
+    field("redir", &redirect_of(session));
     field("resp", &facts.protocol_version());
     field("lib-name", &String::from_utf8_lossy(&session.lib_name));
     field("lib-ver", &String::from_utf8_lossy(&session.lib_ver));
@@ -192,12 +194,19 @@ pub(in crate::commands) fn line(facts: &ClientFacts) -> String {
 
 fn flags(facts: &ClientFacts) -> String {
     let session = &facts.session;
+    let tracking = session.tracking.as_ref();
     let set = [
         (session.monitors, 'O'),
         (session.follower.command.is_some(), 'S'),
         (session.subscribed.any(), 'P'),
         (session.multi.is_some(), 'x'),
         (facts.blocked, 'b'),
+        (tracking.is_some(), 't'),
+        (tracking.is_some_and(|it| it.is_redirect_broken()), 'R'),
+        (
+            tracking.is_some_and(|it| it.options.mode == TrackingMode::Broadcast),
+            'B',
+        ),
         (session.closing, 'c'),
         (session.is_unix, 'U'),
         (session.no_evict, 'e'),

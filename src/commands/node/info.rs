@@ -213,7 +213,8 @@ fn clients(facts: &Facts, lines: &mut Lines) {
     lines.add("client_recent_max_input_buffer", clients.max_input_buffer);
     lines.add("client_recent_max_output_buffer", clients.max_output_buffer);
     lines.add("blocked_clients", clients.blocked);
-    lines.zeros(&["tracking_clients", "clients_in_timeout_table"]);
+    lines.add("tracking_clients", facts.stats.tracking.clients);
+    lines.zeros(&["clients_in_timeout_table"]);
     lines.add("total_blocking_keys", clients.awaited_keys.0);
     lines.add("total_blocking_keys_on_nokey", clients.awaited_keys.1);
 }
@@ -382,12 +383,11 @@ fn stats(facts: &Facts, lines: &mut Lines) {
         "active_defrag_key_misses",
         "total_active_defrag_time",
     ]);
-    lines.zeros(&[
-        "current_active_defrag_time",
-        "tracking_total_keys",
-        "tracking_total_items",
-    ]);
-    lines.zeros(&["tracking_total_prefixes", "unexpected_error_replies"]);
+    lines.zeros(&["current_active_defrag_time"]);
+    lines.add("tracking_total_keys", stats.tracking.keys);
+    lines.add("tracking_total_items", stats.tracking.items);
+    lines.add("tracking_total_prefixes", stats.tracking.prefixes);
+    lines.zeros(&["unexpected_error_replies"]);
     lines.add("total_error_replies", stats.error_replies);
     lines.add("dump_payload_sanitizations", 0);
     lines.add("total_reads_processed", stats.reads);

@@ -4,6 +4,7 @@ pub mod acl;
 pub mod client;
 pub mod client_kill;
 pub mod client_list;
+mod client_tracking;
 pub mod cluster;
 pub mod cluster_moves;
 pub mod command;

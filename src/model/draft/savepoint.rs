@@ -13,13 +13,14 @@ use super::key_changes::RowRange;
 use super::regions::context_for;
 use crate::base::budget::Budget;
 use crate::base::id::Db;
-use crate::base::kind::Tag;
+use crate::base::kind::{Kind, Tag};
 use crate::causality::Text;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment};
 use crate::model::TextSizes;
 use crate::model::compact::CompactLimits;
 use crate::model::look::{Look, RowPage, has_ended};
+use crate::model::name::member_of;
 use crate::model::row::RowKey;
 use crate::model::view::{CellScroll, Fault, KeyUsage, RowSource, View};
 use crate::model::visible::Visible;
@@ -68,12 +69,27 @@ impl Became {
                 .all(|(_, before, after)| text(before) == text(after))
     }
 
-    /// Whether fields were taken out that had ended by themselves, and nothing was written in their place.
-    pub fn lacks_ended_fields(&self, now: u64) -> bool {
-        let shows = |cell: &Cell, at| Visible::of(cell.versions(), at).is_some();
-        self.rows
+    /// The fields that had expired and were removed or overwritten, by deadline.
+    pub fn expired_fields(&self, now: u64) -> Vec<Bytes> {
+        let end = |cell: &Cell| Visible::of(cell.versions(), 0).map(|it| it.deadline());
+        let has_expired =
+            |cell: &Cell| end(cell).is_some() && Visible::of(cell.versions(), now).is_none();
+        let mut rows: Vec<_> = self
+            .rows
             .iter()
-            .any(|(_, before, after)| !shows(before, now) && shows(before, 0) && !shows(after, 0))
+            .filter(|(_, before, after)| has_expired(before) && !has_expired(after))
+            .collect();
+        rows.sort_by_key(|(_, before, _)| end(before));
+        rows.iter().filter_map(|(row, ..)| field_of(row)).collect()
+    }
+
+    /// The fields that were there and were changed or removed, in that order.
+    pub fn changed_fields(&self, now: u64) -> Vec<Bytes> {
+        let rows = self
+            .rows
+            .iter()
+            .filter(|(_, before, _)| Visible::of(before.versions(), now).is_some());
+        rows.filter_map(|(row, ..)| field_of(row)).collect()
     }
 
     /// How many rows that are meant a reader finds now and did not before (`true`), or the other way round.
@@ -87,6 +103,12 @@ impl Became {
             .filter(|(_, before, after)| (shows(before), shows(after)) == (!came, came))
             .count()
     }
+}
+
+/// The field that a row of a hash holds.
+fn field_of(row: &Bytes) -> Option<Bytes> {
+    let (tag, _) = RowKey::split(row)?;
+    (tag == Kind::Hash.tag()).then(|| member_of(&RowKey::element_of(row)))
 }
 
 impl<'a> Draft<'a> {

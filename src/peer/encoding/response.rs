@@ -149,6 +149,10 @@ impl Response {
                 out.put_u8(18);
                 put_option(out, ago.as_ref(), |out, ago| out.put_u64(*ago));
             }
+            Response::KeyLog(page) => {
+                out.put_u8(72);
+                page.encode(out);
+            }
             Response::Long { shape, number } => {
                 out.put_u8(19);
                 out.put_u8(*shape as u8);
@@ -248,6 +252,7 @@ impl Response {
             16 => Response::Conflict,
             17 => Response::Terms(read_all(reader, read_claim)?),
             18 => Response::Heard(read_option(reader, Reader::u64)?),
+            72 => Response::KeyLog(Wire::decode(reader)?),
             19 => Response::Long {
                 shape: read_shape(reader)?,
                 number: reader.u64()?,

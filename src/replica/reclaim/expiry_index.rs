@@ -193,6 +193,15 @@ impl ExpiryIndex {
         spilled.chain(exact).min()
     }
 
+    /// Tokens of the entries in memory whose deadline lies in a period.
+    pub fn within(&self, period: std::ops::Range<u64>) -> Vec<Token> {
+        let from = self
+            .keys
+            .range((period.start.saturating_sub(1), Token::MAX)..);
+        let within = from.take_while(|((end, _), _)| *end < period.end);
+        within.map(|((_, token), _)| *token).collect()
+    }
+
     /// Tokens of keys that have ended at `now`: of the `limit` entries that ended first.
     pub fn due(&self, now: u64, limit: usize) -> BTreeSet<Token> {
         self.keys

@@ -96,6 +96,7 @@ impl Replica {
         {
             return Ok(None);
         }
+        self.observer.note_region(region);
         let rows = self.stored_rows(region)?;
         let mut pages = PageChanges::default();
         for row in rows

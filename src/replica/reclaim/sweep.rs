@@ -370,7 +370,7 @@ impl Replica {
 
     /// Calls `each` with the visible head rows of a region, of tokens from `from` to before `to`, until it breaks. Other
     /// rows are passed over, many of them by a new search.
-    pub(super) fn walk(
+    pub(in crate::replica) fn walk(
         &self,
         region: Region,
         from: u64,

@@ -52,6 +52,7 @@ impl Coordinator {
             Ok(shares) => shares,
             Err(why) => return Finished::not_done(why),
         };
+        let _flushing = self.tracking.flushing();
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
         let fenced = match flush::clear(self, &mut left).await {
             Ok(dots) => dots,

@@ -21,6 +21,7 @@ use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::step::leftovers;
 use crate::replication::trace::{self, Step};
+use crate::replication::tracking::Attribution;
 use crate::replication::{Coordinator, Finished, Started, Task, WriteCommand};
 
 /// The rows of more keys would leave the processor's cache before they are used.
@@ -211,6 +212,7 @@ impl Coordinator {
         scope: StepScope,
     ) -> Result<Started, CommandError> {
         let mut noted = Noted::default();
+        let writer = task.quorum.writer.map(Attribution::to);
         let done = self.replica.update_step(scope, |draft| {
             trace::note(Step::Locked);
             let reply = self.change(&task.call(), command, draft, &mut noted);
@@ -225,6 +227,7 @@ impl Coordinator {
                 )
             })
         });
+        drop(writer);
         let ((reply, changed), commit) = done.inspect_err(|_| self.discard(&mut noted))?;
         self.tell_of(noted);
         let Some(commit) = commit else {

@@ -110,6 +110,7 @@ impl Coordinator {
             name,
             db,
             key,
+            fields,
         } in noted
         {
             if !classes.has(class) {
@@ -128,10 +129,63 @@ impl Coordinator {
                 self.publish(News {
                     shard: false,
                     channel,
-                    message: key,
+                    message: key.clone(),
                 });
             }
+            if classes.has_subkeys() && !fields.is_empty() {
+                self.notify_subkeys(classes, db, (&name, &key), &fields);
+            }
         }
+    }
+
+    /// Publishes an event with its fields.
+    fn notify_subkeys(
+        &self,
+        classes: Classes,
+        db: Db,
+        (name, key): (&[u8], &[u8]),
+        fields: &[Bytes],
+    ) {
+        let publish = |class, kind: &str, of: &[&[u8]], message: &[&[u8]]| {
+            if classes.has(class) {
+                self.publish(News {
+                    shard: false,
+                    channel: channel(kind, db, &of.concat()),
+                    message: message.concat().into(),
+                });
+            }
+        };
+        let counted = |text: &[u8]| [format!("{}:", text.len()).as_bytes(), text].concat();
+        let list = Vec::from_iter(fields.iter().map(|field| counted(field))).join(&b',');
+        publish(
+            Classes::SUBKEYSPACE,
+            "subkeyspace",
+            &[key],
+            &[name, b"|", &list],
+        );
+        publish(
+            Classes::SUBKEYEVENT,
+            "subkeyevent",
+            &[name],
+            &[&counted(key), b"|", &list],
+        );
+        // A subscriber could not tell where such a key ends.
+        if !key.contains(&b'\n') {
+            for field in fields {
+                publish(
+                    Classes::SUBKEYSPACE_ITEM,
+                    "subkeyspaceitem",
+                    &[key, b"\n", field],
+                    &[name],
+                );
+            }
+        }
+        publish(
+            Classes::SUBKEYSPACE_EVENT,
+            "subkeyspaceevent",
+            &[name, b"|", key],
+            &[&list],
+        );
     }
 
     /// Publishes that a command has written a key, whose work was done by commands between nodes.
@@ -145,12 +199,7 @@ impl Coordinator {
     pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
         if self.notified.classes().any() {
             let name = Bytes::from_static(name.as_bytes());
-            self.notify([Event {
-                class,
-                name,
-                db,
-                key: key.clone(),
-            }]);
+            self.notify([Event::new(class, name, db, key)]);
         }
     }
 }

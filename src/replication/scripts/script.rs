@@ -19,6 +19,7 @@ use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 use tokio::time::timeout;
 
+use super::read_keys::ReadKeys;
 use super::running::Runnings;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
@@ -205,6 +206,15 @@ pub fn task(
     )
 }
 
+/// Has a script [return the keys that it reads](super::read_keys). Its rights then begin with a capital.
+pub fn list_reads(task: &mut Task) {
+    if let Some(rights) = task.args.get_mut(2)
+        && let Some((first, function)) = rights.split_first()
+    {
+        *rights = [&[first.to_ascii_uppercase()], function].concat().into();
+    }
+}
+
 /// Where the script's code begins, and its [`Session::caller`] if that lacks some right. Both are one argument so that a
 /// program without users finds no number there, and runs nothing.
 fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
@@ -280,9 +290,24 @@ pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Ar
         function: function.as_ref(),
         keys,
         args,
-        read_only: *rights == b'r',
+        read_only: rights.eq_ignore_ascii_case(&b'r'),
     };
-    single_partition::run(&what, draft, around)
+    if rights.is_ascii_lowercase() {
+        return single_partition::run(&what, draft, around);
+    }
+    let mut read = ReadKeys::default();
+    let listing = Around {
+        caller: around.caller,
+        overseer: around.overseer,
+        ran: &mut |call, draft| {
+            read.note(call);
+            (around.ran)(call, draft);
+        },
+        note: around.note,
+        publish: around.publish,
+    };
+    let reply = single_partition::run(&what, draft, listing)?;
+    Ok(read.attach_to(reply))
 }
 
 impl Coordinator {

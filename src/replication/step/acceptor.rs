@@ -12,11 +12,13 @@ use super::calls::{self, Pending};
 use super::{PAUSE, participant, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
+use crate::commands::core::caching::WriterId;
 use crate::metrics;
 use crate::model::intent::Intent;
 use crate::model::{Delta, Fault};
 use crate::peer::{Gathered, StepRequest, StepResponse};
 use crate::replica::{Rejection, Replica};
+use crate::replication::tracking::Attribution;
 use crate::replication::{Coordinator, MANY_ARGUMENTS};
 use crate::storage::Ticket;
 
@@ -208,7 +210,11 @@ async fn relay(
 }
 
 /// Applies committed deltas at their coordinator.
-pub(super) async fn apply(coordinator: &Coordinator, deltas: &[Delta]) -> Result<(), Fault> {
+pub(super) async fn apply(
+    coordinator: &Coordinator,
+    deltas: &[Delta],
+    writer: Option<WriterId>,
+) -> Result<(), Fault> {
     let now = coordinator.env.now_ms();
     let rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
     let _under_way = deltas
@@ -223,6 +229,7 @@ pub(super) async fn apply(coordinator: &Coordinator, deltas: &[Delta]) -> Result
             sleep(PAUSE).await;
         }
         coordinator.await_keys(delta.region, || delta.keys()).await;
+        let _writer = writer.map(Attribution::to);
         coordinator.replica.apply(delta, now, false)?;
     }
     Ok(())

@@ -19,6 +19,7 @@ use super::{TIMEOUTS, acceptor, forget, verdict};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region};
 use crate::cluster::ClusterView;
+use crate::commands::core::caching::WriterId;
 use crate::commands::core::session::Quorum;
 use crate::metrics::{self, Acknowledged};
 use crate::model::intent::{Intent, Part};
@@ -63,6 +64,8 @@ pub(super) struct Ballot {
     began: Instant,
     /// How many commands it stands for.
     commands: usize,
+    /// The tracking client that has sent all of them.
+    pub writer: Option<WriterId>,
 }
 
 /// An intent on its way to the owners.
@@ -133,11 +136,12 @@ pub(super) async fn commit(
     deltas: Vec<(Part, Delta)>,
     replies: Bytes,
     commands: usize,
+    writer: Option<WriterId>,
 ) -> Result<Ballot, Failure> {
     let parts: Vec<Part> = deltas.iter().map(|(part, _)| *part).collect();
     let intents = pack(coordinator, deltas, &parts, &replies).map_err(Failure::Fault)?;
     let mut ballot = Ballot::open(coordinator, parts);
-    ballot.commands = commands;
+    (ballot.commands, ballot.writer) = (commands, writer);
     let committed = match ballot.propose(intents).await {
         Err(Failure::Unknown(why)) => Box::pin(ballot.await_outcome())
             .await
@@ -167,6 +171,7 @@ impl Ballot {
             is_undecided: false,
             began: Instant::now(),
             commands: 1,
+            writer: None,
         }
     }
 
@@ -231,7 +236,7 @@ impl Ballot {
         for proposal in &mut self.proposals {
             proposal.announce(&self.coordinator, committed);
             let applied = if committed {
-                proposal.apply(&self.coordinator).await
+                proposal.apply(&self.coordinator, self.writer).await
             } else {
                 Ok(())
             };
@@ -405,11 +410,15 @@ impl Proposal {
         }
     }
 
-    async fn apply(&mut self, coordinator: &Coordinator) -> Result<(), Fault> {
+    async fn apply(
+        &mut self,
+        coordinator: &Coordinator,
+        writer: Option<WriterId>,
+    ) -> Result<(), Fault> {
         if self.deltas.is_empty() {
             self.deltas = calls::deltas_of(coordinator, &self.intent).await?;
         }
-        acceptor::apply(coordinator, &self.deltas).await
+        acceptor::apply(coordinator, &self.deltas, writer).await
     }
 
     /// Waits for more copies than a majority. If the owners do not give them, stand-ins may: then it returns the nodes.

@@ -568,9 +568,16 @@ impl Round {
             for (job, answer) in self.jobs.iter().zip(&evaluated.answers) {
                 resend::put_reply(&job.task, answer, &mut replies);
             }
-            ballot::commit(coordinator, deltas, replies.freeze(), self.jobs.len())
-                .await
-                .map(Some)
+            let writer = self.jobs[0].task.quorum.writer;
+            ballot::commit(
+                coordinator,
+                deltas,
+                replies.freeze(),
+                self.jobs.len(),
+                writer,
+            )
+            .await
+            .map(Some)
         };
         let failure = match committed {
             Ok(ballot) => {

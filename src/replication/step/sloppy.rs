@@ -165,7 +165,7 @@ pub(super) async fn receive(
     for delta in &mut deltas {
         acceptor::drop_overtaken_patches(&coordinator.replica, delta);
     }
-    acceptor::apply(coordinator, &deltas).await?;
+    acceptor::apply(coordinator, &deltas, None).await?;
     let mut copies = Vec::new();
     for delta in deltas {
         let region = delta.region;

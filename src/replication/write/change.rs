@@ -11,6 +11,7 @@ use crate::replication::pubsub::events::Noted;
 use crate::replication::pubsub::monitors::ScriptLines;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
+use crate::replication::tracking::Attribution;
 use crate::replication::{Coordinator, Task, WriteCommand};
 use crate::resp::Reply;
 
@@ -38,6 +39,7 @@ impl Coordinator {
             self.check_time(task)
         };
         let change = |draft: &mut Draft| change(&call, draft);
+        let _writer = task.quorum.writer.map(Attribution::to);
         self.replica.update_keys(
             (region, demand),
             self.env.now_ms(),

@@ -60,7 +60,7 @@ pub(super) struct Exchange {
     unread: Unread,
     /// What it buffers, as a part of all connections'.
     counted: Option<Share>,
-    /// Requests came while replies were sent, and nobody has looked at them.
+    /// Requests or invalidations have come, and nobody has looked at them.
     has_read: bool,
     /// The client sends nothing more. It may still read.
     at_end: bool,
@@ -76,7 +76,7 @@ impl Exchange {
 }
 
 impl Connection {
-    /// Waits for requests, and sends meanwhile what is unsent.
+    /// Waits for requests or invalidations, and sends meanwhile what is unsent.
     pub(super) async fn read(&mut self, stream: &mut Stream) -> Result<(), End> {
         while !std::mem::take(&mut self.exchange.has_read) {
             if self.exchange.at_end {
@@ -119,7 +119,17 @@ impl Connection {
             self.release_buffers();
         }
         let read = if self.exchange.unsent.is_empty() {
-            poll_fn(|context| self.poll_input(context, stream, is_frugal)).await
+            let read = poll_fn(
+                |context| match self.poll_input(context, stream, is_frugal) {
+                    Poll::Pending if self.client.mailbox.has_mail() => Poll::Ready(None),
+                    read => read.map(Some),
+                },
+            );
+            let Some(read) = read.await else {
+                self.exchange.has_read = true;
+                return Ok(());
+            };
+            read
         } else {
             self.make_room(is_frugal);
             let Exchange { unsent, at_end, .. } = &mut self.exchange;
@@ -285,9 +295,18 @@ impl Connection {
             );
             ended = Err(End::AfterReply);
         }
+        // Invalidations follow the replies: in the same write, or on another connection once the socket has taken these.
+        if self.redirects() == Some(false) {
+            self.release_invalidations();
+        }
+        self.put_invalidations();
         self.check_limit()?;
         if !self.output.is_empty() || !self.long.is_empty() {
             self.write(stream).await?;
+        }
+        if self.redirects() == Some(true) {
+            Box::pin(self.send_all(stream)).await?;
+            self.release_invalidations();
         }
         ended
     }
@@ -414,6 +433,7 @@ impl Connection {
         node: &Node,
         stream: &mut Stream,
     ) -> Result<(), End> {
+        self.client.mailbox.close();
         self.finish_batch(node, stream).await?;
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;

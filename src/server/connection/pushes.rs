@@ -36,7 +36,11 @@ impl Connection {
             self.write_heard(stream, &inbox).await?;
             tokio::select! {
                 biased;
-                read = self.read(stream) => return read,
+                read = self.read(stream) => {
+                    read?;
+                    // As in Redis, a PING does not overtake what was published before it.
+                    return self.write_heard(stream, &inbox).await;
+                }
                 () = inbox.rung() => {}
             }
         }

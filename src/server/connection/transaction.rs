@@ -20,6 +20,7 @@ use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
 use crate::cluster::OUTCOMES;
+use crate::commands::core::caching::TrackingMode;
 use crate::commands::core::errors::miscounted;
 use crate::commands::core::handling::{InMulti, InScript, Mark};
 use crate::commands::core::host::Host;
@@ -29,10 +30,11 @@ use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, ab
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::node::Node;
 use crate::replication::scripts::script::{needs_more, wants_more};
-use crate::replication::scripts::transaction;
+use crate::replication::scripts::{read_keys, transaction};
 use crate::replication::{Finished, Started};
 use crate::resp::{Arguments, Reply};
 use crate::server::dispatch::{TouchedKeys, touched};
+use crate::server::tracking::lists_reads;
 use crate::storage::Ticket;
 
 /// Most commands of one transaction that wait for others at once.
@@ -265,6 +267,9 @@ impl Connection {
                 .show(&self.session, queued.db, queued.spec, &queued.args)
         });
         self.show(Some(spec), args);
+        if self.session.tracking.is_some() {
+            self.track_queued(node, &queue);
+        }
         self.hold_scripts(node, &mut queue).await;
         let is_step = node.coordinator.takes_steps(self.session.quorum);
         let mut at_once = match self.start_at_once(node, &queue, &watched, is_step).await {
@@ -296,6 +301,24 @@ impl Connection {
             _ => self.exec_in_order(node, queue, watched).await,
         };
         self.take_answer(finished, ticket, running, began);
+    }
+
+    /// Notes the commands of a tracking client.
+    fn track_queued(&mut self, node: &Arc<Node>, queue: &[Queued]) {
+        // A queued CLIENT CACHING runs after the reads that it is meant for, so all of them are remembered.
+        if let Some(tracking) = &mut self.session.tracking
+            && queue.iter().any(|it| it.spec.has(Mark::ChangesTracking))
+        {
+            tracking.caching = tracking.options.mode == TrackingMode::OptIn;
+        }
+        for Queued { spec, args, .. } in queue.iter().filter(|it| !it.denied) {
+            self.server.track(
+                node,
+                &self.session,
+                &Call { spec, args },
+                self.session.quorum,
+            );
+        }
     }
 
     /// Prepares queued scripts to run in the transaction's draft.
@@ -392,16 +415,34 @@ impl Connection {
         queue: Vec<Queued>,
         data: Finished,
     ) -> Finished {
-        let Reply::Array(replies) = data.reply else {
+        let Reply::Array(mut replies) = data.reply else {
             return data;
         };
         // A queued WAIT counts the replicas of these writes.
         self.wrote.note(&data.wrote, self.is_alone);
+        if lists_reads(&self.session, self.session.quorum) {
+            for (_, reply) in data_of(&queue)
+                .zip(&mut replies)
+                .filter(|(it, _)| it.held.is_some())
+            {
+                let result = std::mem::replace(reply, Reply::Nil);
+                *reply = read_keys::detach(result, &self.server.tracking, self.session.id);
+            }
+        }
+        let tracked = self.session.tracking.as_ref().map(|it| it.options.clone());
         let mut replies = replies.into_iter();
         let mut all = Vec::with_capacity(queue.len());
         for queued in queue {
             all.push(if queued.is_data() {
                 let reply = replies.next().unwrap_or(Reply::Nil);
+                // It has run before the CLIENT TRACKING that was queued ahead of it.
+                if let Some(now) = &self.session.tracking
+                    && tracked
+                        .as_ref()
+                        .is_none_or(|it| !Arc::ptr_eq(it, &now.options))
+                {
+                    self.server.tracking.invalidate_all_for(self.session.id);
+                }
                 self.server
                     .stats
                     .ran(queued.spec, Duration::ZERO, reply.is_error());

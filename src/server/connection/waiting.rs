@@ -9,10 +9,12 @@ use tokio::time::sleep;
 
 use super::{Connection, End, Running};
 use crate::commands::acl::CallSite;
+use crate::commands::core::spec::Flags;
 use crate::commands::core::waiting::BlockTimeout;
 use crate::commands::{Call, Prefixed, Session, Spec};
 use crate::replication::access::Access;
 use crate::replication::blocking::waiting;
+use crate::replication::tracking::HoldBack;
 use crate::replication::{Finished, Task};
 use crate::resp::{Arguments, Reply};
 use crate::server::Server;
@@ -82,6 +84,15 @@ impl Connection {
         let (unblock, unblocked) = oneshot::channel();
         self.client.state.lock().unblock = Some(unblock);
         let server = self.server.clone();
+        let mut tracked = Vec::new();
+        if let Some(tracking) = &self.session.tracking {
+            let may_cache = tracking.remembers() || !tracking.options.prefixes.is_empty();
+            let reads = task.spec.flags.has(Flags::READONLY);
+            server
+                .tracking
+                .hold_back(self.session.id, HoldBack::OwnChanges);
+            tracked.extend(task.call().keys().filter(|_| reads && may_cache).cloned());
+        }
         let forbidden = forbidden(&server, self.session.clone(), task.clone());
         let ended = async {
             tokio::select! {
@@ -101,7 +112,13 @@ impl Connection {
             tokio::select! {
                 biased;
                 waited = &mut waited => break waited,
-                read = self.read(stream) => read?,
+                read = self.read(stream) => {
+                    read?;
+                    self.put_invalidations();
+                    if !self.output.is_empty() {
+                        self.write(stream).await?;
+                    }
+                }
                 () = async { if let Some(inbox) = &inbox { inbox.rung().await } }, if inbox.is_some() => {
                     if let Some(inbox) = &inbox {
                         self.write_heard(stream, inbox).await?;
@@ -110,6 +127,7 @@ impl Connection {
             }
         };
         self.client.state.lock().unblock = None;
+        server.tracking.remember_late(self.session.id, &tracked);
         let (finished, ran) = match waited {
             Ok(finished) => (finished, Some(spec)),
             Err((reply, ran)) => (Finished::reply(reply), ran),

@@ -204,6 +204,7 @@ fn stats(server: &Server) -> StatsFacts {
         channels,
         patterns,
         shards,
+        tracking: server.tracking.facts(),
         connections: stats.total(|all| &all.connections),
         access_denied: crate::metrics::ACCESS_DENIED.all().collect(),
         rejected_connections: stats.total(|all| &all.rejected_connections),

@@ -1,0 +1,83 @@
+//! A connection's part in client-side caching: what `CLIENT TRACKING` and `CLIENT CACHING` have asked for.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+
+/// The random id by which a tracking client's own changes are recognised on any node.
+pub type WriterId = NonZeroU64;
+
+/// Which keys a client gets invalidations for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TrackingMode {
+    /// All that it reads.
+    Reads,
+    /// Those that it reads after `CLIENT CACHING YES`.
+    OptIn,
+    /// All that it reads, except after `CLIENT CACHING NO`.
+    OptOut,
+    /// All that begin with one of its prefixes.
+    Broadcast,
+}
+
+/// The options of `CLIENT TRACKING ON`.
+#[derive(Debug)]
+pub struct TrackingOptions {
+    /// Which keys are tracked.
+    pub mode: TrackingMode,
+    /// Empty unless the mode is broadcast.
+    pub prefixes: BTreeSet<Bytes>,
+    /// Whether the client's own changes are left out.
+    pub no_loop: bool,
+    /// Random at first: see [`TrackingOptions::writer`].
+    pub writer_number: AtomicU64,
+    /// The connection that receives the invalidations instead.
+    pub redirect: Option<u64>,
+    /// Set once an invalidation has found that connection closed.
+    pub redirect_broken: AtomicBool,
+}
+
+impl TrackingOptions {
+    /// The id that marks the client's own changes now.
+    pub fn writer(&self) -> WriterId {
+        WriterId::MIN.saturating_add(self.writer_number.load(Ordering::Relaxed))
+    }
+
+    /// Takes a new id, so that changes with the old one count as another client's.
+    pub fn renew_writer(&self) {
+        self.writer_number.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The state of a connection with tracking on.
+#[derive(Debug, Clone)]
+pub struct ClientTracking {
+    /// Replaced by each `CLIENT TRACKING ON`.
+    pub options: Arc<TrackingOptions>,
+    /// Whether `CLIENT CACHING` applies to the present command or transaction.
+    pub caching: bool,
+    /// Whether the last command has used up `caching`.
+    pub is_caching_spent: bool,
+    /// Whether all members supported tracking when the present command began.
+    pub is_supported: bool,
+}
+
+impl ClientTracking {
+    /// Whether the keys that the present command reads are to be remembered.
+    pub fn remembers(&self) -> bool {
+        match self.options.mode {
+            TrackingMode::Reads => true,
+            TrackingMode::OptIn => self.caching,
+            TrackingMode::OptOut => !self.caching,
+            TrackingMode::Broadcast => false,
+        }
+    }
+
+    /// Whether an invalidation has found the target of `REDIRECT` closed.
+    pub fn is_redirect_broken(&self) -> bool {
+        self.options.redirect_broken.load(Ordering::Relaxed)
+    }
+}

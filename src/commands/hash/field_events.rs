@@ -1,0 +1,46 @@
+//! The events of the hash commands, each with the fields that its subkey notifications name.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use smallvec::smallvec;
+
+use crate::commands::core::call::Call;
+use crate::commands::core::notify::{Events, FieldEvents};
+use crate::model::Became;
+
+pub(super) const SET: Events = Events::Fields(|call, _, _| named("hset", call));
+pub(super) const INCREMENT: Events = Events::Fields(|call, _, _| named("hincrby", call));
+pub(super) const INCREMENT_FLOAT: Events = Events::Fields(|call, _, _| named("hincrbyfloat", call));
+pub(super) const DELETE: Events =
+    Events::Fields(|_, became, now| smallvec![("hdel", became.changed_fields(now))]);
+pub(super) const PERSIST: Events =
+    Events::Fields(|_, became, now| smallvec![("hpersist", became.changed_fields(now))]);
+
+/// The event of a command whose arguments are pairs of a field and a value.
+fn named(event: &'static str, call: &Call) -> FieldEvents {
+    smallvec![(
+        event,
+        call.args.iter().skip(2).step_by(2).cloned().collect()
+    )]
+}
+
+/// The event of `HGETEX` and the `HEXPIRE` family. A field counts as often as it is named, unless the second time changes nothing.
+pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
+    let is = |arg: &Bytes, word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
+    let mut rest = call.args.iter().skip(2);
+    let options: Vec<&Bytes> = rest.by_ref().take_while(|arg| !is(arg, "FIELDS")).collect();
+    let has = |word: &str| options.iter().any(|arg| is(arg, word));
+    let changed = became.changed_fields(now);
+    smallvec![if has("PERSIST") {
+        ("hpersist", changed)
+    } else if became.count(now, false, |_, _| true) > 0 {
+        ("hdel", changed)
+    } else if has("NX") || has("GT") || has("LT") {
+        ("hexpire", changed)
+    } else {
+        let changed = BTreeSet::from_iter(changed);
+        let named = rest.skip(1).filter(|field| changed.contains(*field));
+        ("hexpire", named.cloned().collect())
+    }]
+}

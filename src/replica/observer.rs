@@ -1,0 +1,113 @@
+//! What client-side caching needs of a replica: which rows change, and which keys change by time alone. Without an observer, a
+//! change pays for one load of a flag.
+
+use std::ops::{ControlFlow, Range};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+
+use super::Replica;
+use super::apply::RowUpdate;
+use crate::base::id::{Db, Region};
+use crate::causality::Cell;
+use crate::model::Fault;
+
+/// A row's key, and its cell before and after a change.
+pub type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
+
+/// Sees the changes of the clients' databases. It is called while their keys are held, so a read that begins later sees the change.
+pub trait RowObserver: Send + Sync {
+    /// Rows of a region are about to gain or lose versions.
+    fn rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>);
+
+    /// A region is about to be cleared or dropped.
+    fn region_changes(&self, region: Region);
+}
+
+/// A replica's observer, if it has one.
+#[derive(Default)]
+pub(super) struct ObserverSlot {
+    is_set: AtomicBool,
+    observer: RwLock<Option<Weak<dyn RowObserver>>>,
+}
+
+impl ObserverSlot {
+    #[inline]
+    pub fn note_rows(&self, region: Region, updates: &[RowUpdate]) {
+        if self.is_set.load(Ordering::SeqCst) {
+            self.show_rows(region, updates);
+        }
+    }
+
+    #[cold]
+    fn show_rows(&self, region: Region, updates: &[RowUpdate]) {
+        if let Some(observer) = self.of(region) {
+            // Purges and repairs of pages store a row with the versions that it had.
+            let changed = updates
+                .iter()
+                .filter(|it| !it.before.dots().eq(it.after.dots()));
+            observer.rows_change(
+                region,
+                &mut changed.map(|it| (&it.row, &*it.before, &*it.after)),
+            );
+        }
+    }
+
+    pub fn note_region(&self, region: Region) {
+        if let Some(observer) = self.of(region) {
+            observer.region_changes(region);
+        }
+    }
+
+    fn of(&self, region: Region) -> Option<Arc<dyn RowObserver>> {
+        let observer = self.observer.read().as_ref()?.upgrade();
+        observer.filter(|_| region.db != Db::OWN)
+    }
+}
+
+impl Replica {
+    /// Sets or removes the observer.
+    pub fn set_observer(&self, observer: Option<Weak<dyn RowObserver>>) {
+        let mut slot = self.observer.observer.write();
+        self.observer
+            .is_set
+            .store(observer.is_some(), Ordering::SeqCst);
+        *slot = observer;
+    }
+
+    /// The keys whose first deadline lies in a period, as far as the expiry index is in memory. Blocks.
+    pub fn keys_expiring(&self, region: Region, period: Range<u64>) -> Result<Vec<Bytes>, Fault> {
+        let tokens = self
+            .regions
+            .existing(region)
+            .map(|state| state.expiry_index.within(period));
+        let mut keys = Vec::new();
+        let Some(tokens) = tokens.filter(|it| !it.is_empty()) else {
+            return Ok(keys);
+        };
+        // A walk finds only what the store has.
+        self.committer.commit_pending();
+        for token in tokens {
+            self.walk(region, token.raw(), token.raw() + 1, |_, key, _| {
+                keys.push(key);
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(keys)
+    }
+
+    /// Shows each key of a region with its head row. Blocks.
+    pub fn each_head(
+        &self,
+        region: Region,
+        mut each: impl FnMut(&[u8], &Cell),
+    ) -> Result<(), Fault> {
+        self.committer.commit_pending();
+        self.walk(region, 0, u64::MAX, |_, key, cell| {
+            each(&key, cell);
+            ControlFlow::Continue(())
+        })
+    }
+}

@@ -1,0 +1,58 @@
+//! The keys that a tracking client's script has read. They are known only where it ran, so they travel back inside its reply.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::commands::Call;
+use crate::commands::core::spec::Flags;
+use crate::replication::tracking::TrackingTable;
+use crate::resp::Reply;
+
+/// A script that reads more bytes of names invalidates its client's whole cache instead.
+const MOST_BYTES: usize = 128 << 10;
+
+#[derive(Default)]
+pub(super) struct ReadKeys {
+    keys: BTreeSet<Bytes>,
+    bytes: usize,
+}
+
+impl ReadKeys {
+    /// Notes a command of the script.
+    pub fn note(&mut self, call: &Call) {
+        for key in call.keys().filter(|_| call.spec.flags.has(Flags::READONLY)) {
+            if self.bytes <= MOST_BYTES && self.keys.insert(key.clone()) {
+                self.bytes += key.len();
+            }
+        }
+    }
+
+    /// The script's reply together with the keys.
+    pub fn attach_to(self, reply: Reply) -> Reply {
+        let keys = if self.bytes <= MOST_BYTES {
+            Reply::array(self.keys.into_iter().map(Reply::Bulk))
+        } else {
+            Reply::Nil
+        };
+        Reply::Array(vec![reply, keys])
+    }
+}
+
+/// Remembers the keys in the result of a script that [lists them](super::script::list_reads), and returns the client's reply.
+pub fn detach(result: Reply, table: &TrackingTable, client: u64) -> Reply {
+    // Anything else is the error of a script that had no result.
+    let Reply::Array(mut parts) = result else {
+        return result;
+    };
+    if let Some(Reply::Array(keys)) = parts.pop() {
+        let keys = keys.iter().filter_map(|key| match key {
+            Reply::Bulk(key) => Some(key),
+            _ => None,
+        });
+        table.remember_late(client, keys);
+    } else {
+        table.invalidate_all_for(client);
+    }
+    parts.pop().unwrap_or(Reply::Nil)
+}

@@ -1,0 +1,162 @@
+//! Keys that change by time alone. Readers miss an expired key at once, but in a cluster its rows change only later, and not at all
+//! while too many nodes are away: see rule 10 (expiry).
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use super::queue::{KEY_BYTES, most_bytes};
+use super::{PAUSE, Tracking};
+use crate::causality::expiry::of_value;
+use crate::causality::{Cell, Payload};
+use crate::env::blocking;
+use crate::model::Fault;
+use crate::peer::ChangedKeys;
+
+/// After how many timeouts an expired key that is still stored shows that the reaper is held up.
+const OVERDUE_TIMEOUTS: u32 = 4;
+/// How long a single node leaves an expired key to its reaper, which reports it by deleting it.
+const REAPER_MS: u64 = 500;
+/// A difference between the two clocks' progress that counts as a jump.
+const JUMP_MS: u64 = 100;
+
+/// Both clocks at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct Clocks {
+    now_ms: u64,
+    uptime_ms: u64,
+}
+
+/// When siblings expire, which may uncover another. The expiry index has only the end of the last one.
+#[derive(Default)]
+pub(super) struct SiblingDeadlines {
+    keys: BTreeSet<(u64, Bytes)>,
+    bytes: usize,
+    /// The first and the last deadline for which there was no room.
+    dropped: Option<(u64, u64)>,
+}
+
+impl SiblingDeadlines {
+    fn add(&mut self, deadline: u64, key: &[u8]) {
+        if self.bytes >= most_bytes() {
+            let (first, last) = self.dropped.unwrap_or((deadline, deadline));
+            self.dropped = Some((first.min(deadline), last.max(deadline)));
+        } else if self.keys.insert((deadline, Bytes::copy_from_slice(key))) {
+            self.bytes += KEY_BYTES + key.len();
+        }
+    }
+
+    /// Takes the keys that are due. `None` if any key may be.
+    fn take_due(&mut self, now: u64) -> Option<Vec<Bytes>> {
+        let later = self.keys.split_off(&(now, Bytes::new()));
+        let due = std::mem::replace(&mut self.keys, later);
+        self.bytes -= due
+            .iter()
+            .map(|(_, key)| KEY_BYTES + key.len())
+            .sum::<usize>();
+        let is_complete = self.dropped.is_none_or(|(first, _)| first >= now);
+        self.dropped.take_if(|(_, last)| *last < now);
+        is_complete.then(|| due.into_iter().map(|(_, key)| key).collect())
+    }
+}
+
+impl Tracking {
+    pub(super) fn clocks(&self) -> Clocks {
+        Clocks {
+            now_ms: self.env.now_ms(),
+            uptime_ms: self.env.uptime_ms(),
+        }
+    }
+
+    /// Notes the deadlines of a row that has siblings, from a time on.
+    pub(super) fn note_siblings(&self, key: &[u8], cell: &Cell, from: impl Fn() -> u64) {
+        if cell.values().count() < 2 {
+            return;
+        }
+        for version in cell.versions() {
+            if let Payload::Value(value) = &version.payload
+                && let Some(deadline) = of_value(version, value, cell.versions()).ms()
+                && deadline >= from()
+            {
+                self.state.lock().siblings.add(deadline, key);
+            }
+        }
+    }
+
+    /// Notes the siblings that were there before the replica was observed. Few regions have any.
+    pub(super) async fn find_siblings(self: &Arc<Self>, since: Clocks) {
+        for region in self.replica.regions().collect::<Vec<_>>() {
+            let this = self.clone();
+            let find = move || {
+                if this.replica.tally(region).siblings == 0 {
+                    return Ok(());
+                }
+                this.replica.each_head(region, |key, cell| {
+                    this.note_siblings(key, cell, || since.now_ms)
+                })
+            };
+            if let Some(Err(fault)) = blocking(&*self.env, find).await {
+                tracing::debug!(%region, %fault, "siblings not read");
+            }
+        }
+    }
+
+    /// Reports keys as their deadlines pass. It never returns.
+    pub(super) async fn watch_deadlines(self: &Arc<Self>, mut last: Clocks) {
+        let mut reported_until = last.now_ms;
+        loop {
+            sleep(PAUSE).await;
+            let (this, clocks) = (self.clone(), self.clocks());
+            let elapsed = clocks.uptime_ms.saturating_sub(last.uptime_ms);
+            let is_set_back = clocks.now_ms + JUMP_MS < last.now_ms + elapsed;
+            let is_alone = self.state.lock().routing.peers.is_empty();
+            let until = clocks
+                .now_ms
+                .saturating_sub(if is_alone { REAPER_MS } else { 0 });
+            // The clock may have gone back a little, and over some deadlines again.
+            let period = reported_until.min(until.saturating_sub(elapsed))..until;
+            (last, reported_until) = (clocks, until);
+            match blocking(&*self.env, move || this.report_expired(period)).await {
+                // Keys that were only hidden are back, and their deadlines will pass again.
+                _ if is_set_back => {
+                    self.invalidate_all();
+                    self.find_siblings(clocks).await;
+                }
+                Some(Ok(())) => {}
+                _ => self.invalidate_all(),
+            }
+        }
+    }
+
+    fn report_expired(&self, period: Range<u64>) -> Result<(), Fault> {
+        let report = |keys| self.report(&mut self.state.lock(), ChangedKeys { keys, writer: None });
+        let mut regions: Vec<_> = self.replica.regions().collect();
+        let (siblings, is_healthy) = {
+            let mut state = self.state.lock();
+            regions.retain(|region| state.routing.coordinates(*region));
+            (
+                state.siblings.take_due(period.end),
+                state.routing.is_healthy,
+            )
+        };
+        siblings.map_or_else(|| self.invalidate_all(), report);
+        let overdue = period
+            .end
+            .saturating_sub((self.timeout * OVERDUE_TIMEOUTS).as_millis() as u64);
+        for region in regions {
+            let first = self.replica.tally(region).next_deadline;
+            // A hash's later deadlines, and those that were spilled to disk, are found only by the reaper.
+            if !is_healthy && (1..overdue).contains(&first) {
+                self.invalidate_all();
+                break;
+            }
+            if (1..period.end).contains(&first) {
+                report(self.replica.keys_expiring(region, period.clone())?);
+            }
+        }
+        Ok(())
+    }
+}

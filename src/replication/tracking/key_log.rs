@@ -1,0 +1,77 @@
+//! The latest changed keys of a coordinator, in memory. Its readers keep their own positions, so a poll may be lost or repeated.
+
+use std::collections::VecDeque;
+
+use tokio::time::Instant;
+
+use super::queue::{most_bytes, weight};
+use crate::peer::{ChangedKeys, KeyLogPage};
+
+/// A page ends with the change that reaches this size.
+const PAGE_BYTES: usize = 256 << 10;
+
+pub(super) struct KeyLog {
+    changes: VecDeque<ChangedKeys>,
+    bytes: usize,
+    /// The position of the oldest change.
+    first: u64,
+    pub last_read: Instant,
+}
+
+impl KeyLog {
+    /// Positions begin at random, so that one of a former log is not found in this one.
+    pub fn new(random: u64) -> KeyLog {
+        KeyLog {
+            changes: VecDeque::new(),
+            bytes: 0,
+            first: random >> 1,
+            last_read: Instant::now(),
+        }
+    }
+
+    pub fn push(&mut self, changed: ChangedKeys) {
+        self.bytes += weight(&changed.keys);
+        self.changes.push_back(changed);
+        while self.bytes > most_bytes()
+            && let Some(oldest) = self.changes.pop_front()
+        {
+            self.bytes -= weight(&oldest.keys);
+            self.first += 1;
+        }
+    }
+
+    /// Has every reader find that it has missed something.
+    pub fn leave_gap(&mut self) {
+        (self.first, self.bytes) = (self.end() + 1, 0);
+        self.changes.clear();
+    }
+
+    /// The changes from a position on.
+    pub fn page(&mut self, from: Option<u64>, routing: u64) -> KeyLogPage {
+        self.last_read = Instant::now();
+        let Some(from) = from.filter(|from| (self.first..=self.end()).contains(from)) else {
+            return KeyLogPage {
+                routing,
+                changes: None,
+                next: self.end(),
+            };
+        };
+        let (mut changes, mut bytes) = (Vec::new(), 0);
+        for changed in self.changes.range((from - self.first) as usize..) {
+            changes.push(changed.clone());
+            bytes += weight(&changed.keys);
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+        }
+        KeyLogPage {
+            routing,
+            next: from + changes.len() as u64,
+            changes: Some(changes),
+        }
+    }
+
+    fn end(&self) -> u64 {
+        self.first + self.changes.len() as u64
+    }
+}

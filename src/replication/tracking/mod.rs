@@ -1,0 +1,281 @@
+//! Client-side caching: how a change anywhere reaches the clients that may have cached its key. See rule 21 (invalidation).
+//!
+//! ```text
+//! coordinator's replica ─▶ its key log ◀─ long poll ─ client's node: tracking table ─▶ connection
+//! ```
+//!
+//! A read shows the rows of its coordinator, so that node reports their changes, whatever their cause. It knows nothing of clients:
+//! each node with tracking clients receives all names, and looks them up in its own table. So a read costs no message, and no state
+//! moves in a failover.
+//!
+//! Nothing runs, and the replica has no observer, unless this node has a tracking client or is polled.
+
+mod deadlines;
+mod key_log;
+mod polling;
+mod queue;
+mod readers;
+mod routing;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use self::deadlines::SiblingDeadlines;
+use self::key_log::KeyLog;
+pub use self::queue::{Invalidation, InvalidationQueue};
+pub use self::readers::{HoldBack, TrackingTable};
+use self::routing::Routing;
+use crate::base::id::{NodeId, Partition, Region};
+use crate::cluster::ClusterView;
+use crate::commands::core::caching::WriterId;
+use crate::env::Env;
+use crate::model::RowKey;
+use crate::model::look::has_expired_part;
+use crate::peer::ChangedKeys;
+use crate::replica::{ObservedRow, Replica, RowObserver};
+
+/// The pause between two rounds of upkeep, and before a failed poll is repeated.
+const PAUSE: Duration = Duration::from_millis(100);
+/// For how many timeouts after the last poll the key log is kept.
+const LOG_TIMEOUTS: u32 = 4;
+
+thread_local! {
+    /// The client whose write this thread is applying.
+    static WRITER: Cell<Option<WriterId>> = const { Cell::new(None) };
+}
+
+/// While it lives, the changes of this thread are those of one client. Never keep it across an `await`.
+pub(super) struct Attribution(());
+
+impl Attribution {
+    #[cold]
+    pub fn to(writer: WriterId) -> Attribution {
+        WRITER.set(Some(writer));
+        Attribution(())
+    }
+}
+
+impl Drop for Attribution {
+    fn drop(&mut self) {
+        WRITER.set(None);
+    }
+}
+
+/// Reports the changes that this node coordinates, and collects those of all nodes for its own clients.
+pub struct Tracking {
+    env: Arc<dyn Env>,
+    replica: Arc<Replica>,
+    timeout: Duration,
+    state: Mutex<State>,
+    /// Notified when the key log grows.
+    logged: Notify,
+    /// Notified when the first poll of a peer has ended.
+    connected: Notify,
+}
+
+struct State {
+    routing: Routing,
+    /// This node's clients.
+    table: Arc<TrackingTable>,
+    /// There is one while peers poll.
+    log: Option<KeyLog>,
+    /// The peers that are polled, and whether their first poll has ended.
+    polled: BTreeMap<NodeId, bool>,
+    siblings: SiblingDeadlines,
+    /// Whether the replica is observed.
+    is_active: bool,
+    /// Until when cleared regions are not reported, because a flush will report them at once.
+    flushing_until: Option<Instant>,
+}
+
+/// Invalidates all keys for all nodes' clients when it is dropped.
+pub(super) struct InvalidateAfter<'a>(&'a Tracking);
+
+impl Drop for InvalidateAfter<'_> {
+    fn drop(&mut self) {
+        self.0.invalidate_all();
+    }
+}
+
+impl Tracking {
+    pub(super) fn new(
+        env: Arc<dyn Env>,
+        replica: Arc<Replica>,
+        view: &ClusterView,
+        timeout: Duration,
+    ) -> Arc<Tracking> {
+        let state = State {
+            routing: Routing::of(view),
+            table: Arc::default(),
+            log: None,
+            polled: BTreeMap::new(),
+            siblings: SiblingDeadlines::default(),
+            is_active: false,
+            flushing_until: None,
+        };
+        Arc::new(Tracking {
+            env,
+            replica,
+            timeout,
+            state: Mutex::new(state),
+            logged: Notify::new(),
+            connected: Notify::new(),
+        })
+    }
+
+    /// The table of this node's clients.
+    pub fn table(&self) -> Arc<TrackingTable> {
+        self.state.lock().table.clone()
+    }
+
+    /// Serves the clients of `table`, which may have read from a former node of this process.
+    pub fn set_table(self: &Arc<Self>, table: Arc<TrackingTable>) {
+        let mut state = self.state.lock();
+        state.table = table;
+        self.start_what_is_needed(&mut state);
+        self.report_all(&mut state);
+    }
+
+    /// Invalidates all keys, for the clients of all nodes.
+    pub fn invalidate_all(&self) {
+        self.report_all(&mut self.state.lock());
+    }
+
+    /// Follows a view that is in force already.
+    pub(super) fn set_view(&self, view: &ClusterView) {
+        let mut state = self.state.lock();
+        let former = std::mem::replace(&mut state.routing, Routing::of(view));
+        if former.digest != state.routing.digest {
+            self.report_all(&mut state);
+        }
+    }
+
+    /// Keep the result while `node` runs a command. Unless it is the coordinator, nobody reports the rows that it uses.
+    pub(super) fn running_at(
+        &self,
+        view: &ClusterView,
+        node: NodeId,
+        partition: Partition,
+    ) -> Option<InvalidateAfter<'_>> {
+        if view.coordinator(partition) == Some(node) {
+            return None;
+        }
+        Some(InvalidateAfter(self))
+    }
+
+    /// Keep the result during a flush, so that clients get one invalidation instead of one for each region.
+    pub(super) fn flushing(&self) -> InvalidateAfter<'_> {
+        let until = Instant::now() + self.timeout / 4;
+        self.state.lock().flushing_until.get_or_insert(until);
+        InvalidateAfter(self)
+    }
+
+    fn report(&self, state: &mut State, changed: ChangedKeys) {
+        if changed.keys.is_empty() {
+            return;
+        }
+        state.table.invalidate(&changed);
+        if let Some(log) = &mut state.log {
+            log.push(changed);
+            self.logged.notify_waiters();
+        }
+    }
+
+    fn report_all(&self, state: &mut State) {
+        state.flushing_until = None;
+        state.table.invalidate_all();
+        if let Some(log) = &mut state.log {
+            log.leave_gap();
+            self.logged.notify_waiters();
+        }
+    }
+
+    /// Observes the replica and polls the peers, as far as anybody needs that. Returns whether anybody does.
+    fn start_what_is_needed(self: &Arc<Self>, state: &mut State) -> bool {
+        let has_clients = state.table.has_clients();
+        if has_clients {
+            self.poll_new_peers(state);
+        }
+        let is_needed = has_clients || state.log.is_some();
+        if is_needed && !std::mem::replace(&mut state.is_active, true) {
+            let observer: Weak<Tracking> = Arc::downgrade(self);
+            self.replica.set_observer(Some(observer));
+            self.env.spawn(Box::pin(self.clone().run(self.clocks())));
+        }
+        is_needed
+    }
+
+    /// The background work, for as long as it is needed.
+    async fn run(self: Arc<Self>, began: deadlines::Clocks) {
+        let upkeep = async {
+            while self.keep_up() {
+                sleep(PAUSE).await;
+            }
+        };
+        let deadlines =
+            async { tokio::join!(self.find_siblings(began), self.watch_deadlines(began)) };
+        tokio::select! {
+            biased;
+            () = upkeep => {}
+            _ = deadlines => {}
+        }
+    }
+
+    /// One round of upkeep. Returns whether another is needed.
+    fn keep_up(self: &Arc<Self>) -> bool {
+        let mut state = self.state.lock();
+        state
+            .log
+            .take_if(|log| log.last_read.elapsed() > self.timeout * LOG_TIMEOUTS);
+        if !self.start_what_is_needed(&mut state) {
+            self.replica.set_observer(None);
+            (state.is_active, state.siblings) = (false, SiblingDeadlines::default());
+        } else if state
+            .flushing_until
+            .is_some_and(|until| until <= Instant::now())
+        {
+            self.report_all(&mut state);
+        } else if !state.routing.is_supported {
+            state.table.invalidate_all();
+        }
+        state.is_active
+    }
+}
+
+impl RowObserver for Tracking {
+    fn rows_change(&self, region: Region, rows: &mut dyn Iterator<Item = ObservedRow<'_>>) {
+        let (mut keys, mut writer) = (Vec::<Bytes>::new(), WRITER.get());
+        for (row, before, after) in rows {
+            let Ok(RowKey { key, .. }) = RowKey::decode(row.clone()) else {
+                continue;
+            };
+            self.note_siblings(&key, after, || self.env.now_ms());
+            // A step deletes the expired keys that it meets, which is news to its client too.
+            writer.take_if(|_| has_expired_part(before, self.env.now_ms()));
+            if keys.last() != Some(&key) {
+                // A copy, or the name would keep the buffer of a whole batch alive.
+                keys.push(Bytes::copy_from_slice(&key));
+            }
+        }
+        keys.sort_unstable();
+        keys.dedup();
+        let mut state = self.state.lock();
+        if state.routing.coordinates(region) {
+            self.report(&mut state, ChangedKeys { keys, writer });
+        }
+    }
+
+    fn region_changes(&self, region: Region) {
+        let mut state = self.state.lock();
+        if state.routing.coordinates(region) && state.flushing_until.is_none() {
+            self.report_all(&mut state);
+        }
+    }
+}

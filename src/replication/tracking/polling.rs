@@ -1,0 +1,104 @@
+//! Both ends of the long polls for key logs. Polling lets the node that could miss a change notice that by itself.
+
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+
+use tokio::time::{sleep, timeout};
+
+use super::key_log::KeyLog;
+use super::{PAUSE, State, Tracking};
+use crate::base::id::NodeId;
+use crate::peer::{KeyLogPage, Request, Response};
+
+impl Tracking {
+    /// Call it after adding a client to the table. It waits until each live peer has been polled once, since that invalidates all keys.
+    pub async fn connect(self: &Arc<Self>) {
+        self.start_what_is_needed(&mut self.state.lock());
+        let is_connected = || {
+            self.state
+                .lock()
+                .polled
+                .values()
+                .all(|has_ended| *has_ended)
+        };
+        loop {
+            let connected = self.connected.notified();
+            // The polls of a node that was replaced may never end.
+            if is_connected() || timeout(self.timeout * 2, connected).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Answers a poll as soon as there is a change, or after a quarter of the timeout.
+    pub async fn answer_poll(self: Arc<Self>, from: Option<u64>) -> Response {
+        let logged = self.logged.notified();
+        let mut page = self.page(from);
+        if from == Some(page.next) {
+            let _ = timeout(self.timeout / 4, logged).await;
+            page = self.page(from);
+        }
+        Response::KeyLog(page)
+    }
+
+    fn page(self: &Arc<Self>, from: Option<u64>) -> KeyLogPage {
+        let mut state = self.state.lock();
+        let routing = state.routing.digest;
+        let log = state
+            .log
+            .get_or_insert_with(|| KeyLog::new(self.env.random()));
+        let page = log.page(from, routing);
+        if !state.is_active {
+            self.start_what_is_needed(&mut state);
+        }
+        page
+    }
+
+    pub(super) fn poll_new_peers(self: &Arc<Self>, state: &mut State) {
+        for &peer in &state.routing.peers {
+            if let Entry::Vacant(new) = state.polled.entry(peer) {
+                new.insert(false);
+                self.env.spawn(Box::pin(self.clone().poll(peer)));
+            }
+        }
+    }
+
+    async fn poll(self: Arc<Self>, peer: NodeId) {
+        let mut from = None;
+        loop {
+            let call = self.env.call(peer, &Request::KeyLog(from));
+            let page = match timeout(self.timeout, call).await {
+                Ok(Ok(Response::KeyLog(page))) => Some(page),
+                _ => None,
+            };
+            let page = page.filter(|it| it.routing == self.state.lock().routing.digest);
+            from = page.as_ref().map(|it| it.next);
+            let table = self.table();
+            match page.and_then(|it| it.changes) {
+                Some(changes) => changes.iter().for_each(|it| table.invalidate(it)),
+                None => table.invalidate_all(),
+            }
+            if !self.end_poll(peer) {
+                return;
+            }
+            if from.is_none() {
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Returns whether the peer is to be polled again.
+    fn end_poll(&self, peer: NodeId) -> bool {
+        let mut state = self.state.lock();
+        let goes_on = state.table.has_clients() && state.routing.peers.contains(&peer);
+        let had_ended = if goes_on {
+            state.polled.insert(peer, true)
+        } else {
+            state.polled.remove(&peer)
+        };
+        if had_ended == Some(false) {
+            self.connected.notify_waiters();
+        }
+        goes_on
+    }
+}

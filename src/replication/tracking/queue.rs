@@ -1,0 +1,52 @@
+//! Invalidations that wait for a client. They need no unbounded memory, since one can stand for all.
+
+use bytes::Bytes;
+
+use crate::base::headroom::{HEADROOM, STEP};
+
+/// What a key takes in a queue beside its name.
+pub(super) const KEY_BYTES: usize = 96;
+
+/// The bound of each queue of keys.
+pub(super) fn most_bytes() -> usize {
+    (HEADROOM.limit() / 64).min(8 << 20)
+}
+
+pub(super) fn weight(keys: &[Bytes]) -> usize {
+    keys.iter().map(|key| KEY_BYTES + key.len()).sum()
+}
+
+/// What a client must drop from its cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Invalidation {
+    /// These keys, in all databases.
+    Keys(Vec<Bytes>),
+    /// Everything.
+    All,
+}
+
+/// Invalidations in their order.
+#[derive(Default)]
+pub struct InvalidationQueue {
+    waiting: Vec<Invalidation>,
+    bytes: usize,
+}
+
+impl InvalidationQueue {
+    /// Appends an invalidation. Too many become one of all keys.
+    pub fn push(&mut self, invalidation: Invalidation) {
+        if let Invalidation::Keys(keys) = &invalidation {
+            self.bytes += weight(keys);
+        }
+        if self.bytes > most_bytes() || self.bytes >= STEP && HEADROOM.is_exhausted() {
+            (self.waiting, self.bytes) = (vec![Invalidation::All], 0);
+        } else if invalidation != Invalidation::All || self.waiting.last() != Some(&invalidation) {
+            self.waiting.push(invalidation);
+        }
+    }
+
+    /// Empties the queue.
+    pub fn take(&mut self) -> Vec<Invalidation> {
+        std::mem::take(self).waiting
+    }
+}

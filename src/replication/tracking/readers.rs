@@ -1,0 +1,329 @@
+//! The tracking table: which clients of this node may have cached which keys. As in Redis, it ignores databases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::queue::{Invalidation, InvalidationQueue};
+use crate::base::headroom::HEADROOM;
+use crate::commands::core::caching::{TrackingMode, TrackingOptions, WriterId};
+use crate::commands::core::facts::TrackingFacts;
+use crate::peer::ChangedKeys;
+
+/// How many groups of keys have the time of their last change kept.
+const BUCKETS: usize = 1 << 14;
+/// What an entry takes beside its key.
+const ENTRY_BYTES: usize = 128;
+/// The keys take at most this fraction of `maxmemory`.
+const MEMORY_DIVISOR: usize = 16;
+
+/// Which invalidations wait for a client's replies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HoldBack {
+    /// None: its replies have been sent.
+    Nothing,
+    /// Those of its own changes: it is blocked, perhaps for long.
+    OwnChanges,
+    /// All: a reply with an older value may be on its way.
+    Everything,
+}
+
+/// The tracking clients of a node, by their ids, and their keys.
+#[derive(Default)]
+pub struct TrackingTable(Mutex<Table>);
+
+#[derive(Default)]
+struct Table {
+    clients: BTreeMap<u64, Reader>,
+    /// By the key's hash, so that the next one after any other is a random one.
+    keys: BTreeMap<u64, Entry>,
+    prefixes: BTreeMap<Bytes, BTreeSet<u64>>,
+    /// The number of ids in all entries.
+    items: usize,
+    bytes: usize,
+    /// 0 for no limit.
+    max_keys: usize,
+    last_evicted: u64,
+    /// Counts changes.
+    time: u64,
+    /// When a key of each bucket last changed. Empty while there is no client.
+    changed_at: Vec<u64>,
+    all_changed_at: u64,
+}
+
+struct Entry {
+    key: Bytes,
+    /// Ascending. Some may have left.
+    clients: SmallVec<[u64; 2]>,
+}
+
+struct Reader {
+    options: Arc<TrackingOptions>,
+    deliver: Box<dyn Fn(Invalidation) + Send>,
+    hold_back: HoldBack,
+    held: InvalidationQueue,
+    /// When its last command began.
+    began_at: u64,
+}
+
+impl Reader {
+    /// Returns false if the client wants no invalidation from this writer.
+    fn send(&mut self, invalidation: Invalidation, writer: Option<WriterId>) -> bool {
+        let is_own = writer == Some(self.options.writer());
+        match self.hold_back {
+            _ if is_own && self.options.no_loop => return false,
+            HoldBack::OwnChanges if is_own => self.held.push(invalidation),
+            HoldBack::Everything => self.held.push(invalidation),
+            HoldBack::OwnChanges | HoldBack::Nothing => (self.deliver)(invalidation),
+        }
+        true
+    }
+}
+
+impl TrackingTable {
+    /// Adds a client or changes its options. Its invalidations are held back. `deliver` is called under locks, and must only queue.
+    pub fn enable(
+        &self,
+        client: u64,
+        options: Arc<TrackingOptions>,
+        deliver: impl Fn(Invalidation) + Send + 'static,
+    ) {
+        let mut table = self.0.lock();
+        let held = table.remove_client(client).map(|former| former.held);
+        for prefix in &options.prefixes {
+            table
+                .prefixes
+                .entry(prefix.clone())
+                .or_default()
+                .insert(client);
+        }
+        let reader = Reader {
+            options,
+            deliver: Box::new(deliver),
+            hold_back: HoldBack::Everything,
+            held: held.unwrap_or_default(),
+            began_at: table.time,
+        };
+        table.clients.insert(client, reader);
+        if table.changed_at.is_empty() {
+            table.changed_at = vec![0; BUCKETS];
+        }
+    }
+
+    /// Removes a client. Its ids leave the entries later.
+    pub fn disable(&self, client: u64) {
+        let mut table = self.0.lock();
+        table.remove_client(client);
+        if table.clients.is_empty() {
+            let empty = Table {
+                max_keys: table.max_keys,
+                ..Table::default()
+            };
+            let former = std::mem::replace(&mut *table, empty);
+            // Writers need not wait while it is freed.
+            drop((table, former));
+        }
+    }
+
+    /// Drops the invalidations that are held back for a client that has read nothing yet.
+    pub fn discard_held(&self, client: u64) {
+        if let Some(reader) = self.0.lock().clients.get_mut(&client) {
+            reader.held.take();
+        }
+    }
+
+    /// Call it before a client's command starts, and with [`HoldBack::Nothing`] once its replies are on their way.
+    pub fn hold_back(&self, client: u64, hold_back: HoldBack) {
+        let Table { clients, time, .. } = &mut *self.0.lock();
+        if let Some(reader) = clients.get_mut(&client) {
+            (reader.hold_back, reader.began_at) = (hold_back, *time);
+            if hold_back == HoldBack::Nothing {
+                reader.held.take().into_iter().for_each(&reader.deliver);
+            }
+        }
+    }
+
+    /// Remembers keys that a client is about to read.
+    pub fn remember<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+        for key in keys {
+            self.0.lock().insert(client, key);
+        }
+    }
+
+    /// Remembers keys that a client's last command has read. Those that may have changed since it began are invalidated behind its reply.
+    pub fn remember_late<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+        for key in keys {
+            let (mut table, hash) = (self.0.lock(), xxh3_64(key));
+            let Some(reader) = table.clients.get_mut(&client) else {
+                return;
+            };
+            reader.hold_back = HoldBack::Everything;
+            let began_at = reader.began_at;
+            table.insert(client, key);
+            if table.changed_at[hash as usize % BUCKETS].max(table.all_changed_at) > began_at {
+                table.invalidate_entry(hash, None, Some(client));
+            }
+        }
+    }
+
+    /// Invalidates those of some keys that one client has read.
+    pub fn invalidate_for<'k>(&self, client: u64, keys: impl IntoIterator<Item = &'k Bytes>) {
+        for key in keys {
+            self.0
+                .lock()
+                .invalidate_entry(xxh3_64(key), None, Some(client));
+        }
+    }
+
+    /// Invalidates all keys for one client.
+    pub fn invalidate_all_for(&self, client: u64) {
+        if let Some(reader) = self.0.lock().clients.get_mut(&client) {
+            reader.send(Invalidation::All, None);
+        }
+    }
+
+    /// Sets `tracking-table-max-keys`.
+    pub fn set_max_keys(&self, max_keys: usize) {
+        let mut table = self.0.lock();
+        table.max_keys = max_keys;
+        table.make_room();
+    }
+
+    /// The figures of `INFO`.
+    pub fn facts(&self) -> TrackingFacts {
+        let table = self.0.lock();
+        TrackingFacts {
+            clients: table.clients.len(),
+            keys: table.keys.len(),
+            items: table.items,
+            prefixes: table.prefixes.len(),
+        }
+    }
+
+    /// A client's write may still happen after its next read, and must then be reported in spite of `NOLOOP`.
+    pub(in crate::replication) fn note_unknown_write(&self, writer: WriterId) {
+        let mut table = self.0.lock();
+        if let Some(reader) = table
+            .clients
+            .values_mut()
+            .find(|it| it.options.writer() == writer)
+        {
+            reader.options.renew_writer();
+            reader.send(Invalidation::All, None);
+        }
+    }
+
+    pub(super) fn has_clients(&self) -> bool {
+        !self.0.lock().clients.is_empty()
+    }
+
+    pub(super) fn invalidate(&self, ChangedKeys { keys, writer }: &ChangedKeys) {
+        let table = &mut *self.0.lock();
+        if table.clients.is_empty() {
+            return;
+        }
+        table.time += 1;
+        for hash in keys.iter().map(|key| xxh3_64(key)) {
+            table.changed_at[hash as usize % BUCKETS] = table.time;
+            table.invalidate_entry(hash, *writer, None);
+        }
+        for (prefix, clients) in &table.prefixes {
+            let fitting = keys.iter().filter(|key| key.starts_with(prefix));
+            // Copies, or a waiting key would keep its whole page alive.
+            let fitting: Vec<Bytes> = fitting.map(|key| Bytes::copy_from_slice(key)).collect();
+            for client in clients.iter().take_while(|_| !fitting.is_empty()) {
+                if let Some(reader) = table.clients.get_mut(client) {
+                    reader.send(Invalidation::Keys(fitting.clone()), *writer);
+                }
+            }
+        }
+    }
+
+    pub(super) fn invalidate_all(&self) {
+        let table = &mut *self.0.lock();
+        table.time += 1;
+        (table.all_changed_at, table.items, table.bytes) = (table.time, 0, 0);
+        for reader in table.clients.values_mut() {
+            reader.send(Invalidation::All, None);
+        }
+        table.keys.clear();
+    }
+}
+
+impl Table {
+    fn remove_client(&mut self, client: u64) -> Option<Reader> {
+        let reader = self.clients.remove(&client)?;
+        for prefix in &reader.options.prefixes {
+            if let Some(clients) = self.prefixes.get_mut(prefix)
+                && clients.remove(&client)
+                && clients.is_empty()
+            {
+                self.prefixes.remove(prefix);
+            }
+        }
+        Some(reader)
+    }
+
+    fn insert(&mut self, client: u64, key: &Bytes) {
+        let hash = xxh3_64(key);
+        if self.keys.get(&hash).is_some_and(|entry| entry.key != key) {
+            self.invalidate_entry(hash, None, None);
+        }
+        let entry = self.keys.entry(hash).or_insert_with(|| {
+            self.bytes += ENTRY_BYTES + key.len();
+            Entry {
+                key: Bytes::copy_from_slice(key),
+                clients: SmallVec::new(),
+            }
+        });
+        if entry.clients.binary_search(&client).is_ok() {
+            return;
+        }
+        self.items -= entry.clients.len();
+        // A key that never changes would collect the ids of all clients that have ever read it.
+        if entry.clients.len() == entry.clients.capacity() {
+            entry.clients.retain(|id| self.clients.contains_key(id));
+        }
+        let at = entry.clients.partition_point(|id| *id < client);
+        entry.clients.insert(at, client);
+        self.items += entry.clients.len();
+        self.make_room();
+    }
+
+    fn make_room(&mut self) {
+        while (1..self.keys.len()).contains(&self.max_keys)
+            || self.bytes + self.items * size_of::<u64>() > HEADROOM.limit() / MEMORY_DIVISOR
+        {
+            let mut next = self.keys.range(self.last_evicted..).chain(&self.keys);
+            let Some((&hash, _)) = next.next() else {
+                return;
+            };
+            self.last_evicted = hash;
+            self.invalidate_entry(hash, None, None);
+        }
+    }
+
+    /// Invalidates a key for its readers, or `only` for one. A `NOLOOP` writer stays a reader: it may have read the key again by now.
+    fn invalidate_entry(&mut self, hash: u64, writer: Option<WriterId>, only: Option<u64>) {
+        let Some(Entry { key, clients }) = self.keys.get_mut(&hash) else {
+            return;
+        };
+        self.items -= clients.len();
+        clients.retain(|id| {
+            only.is_some_and(|only| only != *id)
+                || self.clients.get_mut(id).is_some_and(|reader| {
+                    (only.is_some() || reader.options.mode != TrackingMode::Broadcast)
+                        && !reader.send(Invalidation::Keys(vec![key.clone()]), writer)
+                })
+        });
+        self.items += clients.len();
+        if clients.is_empty() {
+            self.bytes -= ENTRY_BYTES + key.len();
+            self.keys.remove(&hash);
+        }
+    }
+}

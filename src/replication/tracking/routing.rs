@@ -1,0 +1,49 @@
+//! What tracking needs of a view.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::id::{Db, NodeId, Region};
+use crate::cluster::{ClusterView, Health, TRACKING};
+
+pub(super) struct Routing {
+    /// Of the live nodes and the coordinators. While all live peers have the same, they are the only nodes that serve this one's
+    /// clients, and each partition is reported by one of them.
+    pub digest: u64,
+    /// The live peers that can be polled.
+    pub peers: Vec<NodeId>,
+    /// Whether all members report their changes.
+    pub is_supported: bool,
+    /// Whether all members are live and well.
+    pub is_healthy: bool,
+    /// By partition.
+    is_coordinator: Vec<bool>,
+}
+
+impl Routing {
+    pub fn of(view: &ClusterView) -> Routing {
+        let partitions = view.ring.partitions();
+        let coordinators: Vec<_> = partitions.iter().map(|at| view.coordinator(at)).collect();
+        let live = || view.nodes.keys().copied().filter(|it| view.is_live(*it));
+        let is_supported = view.all_can(TRACKING);
+        let ids = coordinators.iter().copied().chain(live().map(Some));
+        let bytes = ids.flat_map(|id| id.map_or(0, |id| id.0).to_be_bytes());
+        Routing {
+            digest: xxh3_64(&bytes.chain([is_supported.into()]).collect::<Vec<u8>>()),
+            peers: live()
+                .filter(|it| *it != view.me && view.can(*it, TRACKING))
+                .collect(),
+            is_supported,
+            is_healthy: view
+                .nodes
+                .values()
+                .all(|it| it.live && it.health == Health::WELL),
+            is_coordinator: coordinators.iter().map(|it| *it == Some(view.me)).collect(),
+        }
+    }
+
+    /// Whether this node coordinates a region, and clients can read it.
+    pub fn coordinates(&self, region: Region) -> bool {
+        region.db != Db::OWN
+            && self.is_coordinator.get(usize::from(region.partition.0)) == Some(&true)
+    }
+}

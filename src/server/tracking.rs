@@ -1,0 +1,178 @@
+//! The server's side of [client-side caching](crate::replication::tracking): it enters clients and their reads in the table, and
+//! queues invalidations at their connections.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+
+use super::Server;
+use super::clients::Client;
+use crate::commands::core::caching::TrackingOptions;
+use crate::commands::core::session::Quorum;
+use crate::commands::core::spec::{Flags, Handler};
+use crate::commands::{Call, Session};
+use crate::node::Node;
+use crate::replication::Started;
+use crate::replication::tracking::{HoldBack, Invalidation, InvalidationQueue};
+use crate::resp::{Protocol, Reply, encode};
+
+/// What waits to be pushed to a connection. It is worded when it is written, since the protocol may change until then.
+#[derive(Default)]
+pub struct Mailbox {
+    has_mail: AtomicBool,
+    is_closed: AtomicBool,
+    mail: Mutex<Option<Box<Mail>>>,
+}
+
+#[derive(Default)]
+struct Mail {
+    own: InvalidationQueue,
+    redirected: InvalidationQueue,
+    /// The id of the closed connection that an invalidation was meant for.
+    broken_redirect: Option<u64>,
+}
+
+impl Mailbox {
+    #[inline]
+    pub(super) fn has_mail(&self) -> bool {
+        self.has_mail.load(Ordering::Acquire)
+    }
+
+    /// The connection is ending.
+    pub(super) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+    }
+
+    /// Appends all that waits to a connection's output.
+    #[cold]
+    pub(super) fn empty_into(&self, session: &Session, out: &mut BytesMut) {
+        self.has_mail.store(false, Ordering::Release);
+        let Some(mut mail) = self.mail.lock().take() else {
+            return;
+        };
+        let mut push = |words: &[&'static str], last: Reply| {
+            let words = words.iter().copied().map(Reply::bulk_static);
+            encode(
+                &Reply::Push(words.chain([last]).collect()),
+                session.protocol,
+                out,
+            );
+        };
+        let keys = |invalidation| match invalidation {
+            Invalidation::Keys(keys) => Reply::array(keys.into_iter().map(Reply::Bulk)),
+            Invalidation::All => Reply::Nil,
+        };
+        if session.protocol == Protocol::Resp3 {
+            for invalidation in mail.own.take().into_iter().chain(mail.redirected.take()) {
+                push(&["invalidate"], keys(invalidation));
+            }
+            if let Some(id) = mail.broken_redirect {
+                push(&["tracking-redir-broken"], Reply::Int(id as i64));
+            }
+        } else if session.subscribed.any() {
+            for invalidation in mail.redirected.take() {
+                push(&["message", "__redis__:invalidate"], keys(invalidation));
+            }
+        }
+    }
+}
+
+impl Client {
+    fn post(&self, add: impl FnOnce(&mut Mail)) {
+        add(self.mailbox.mail.lock().get_or_insert_default());
+        if !self.mailbox.has_mail.swap(true, Ordering::AcqRel)
+            && let Some(task) = self.task.get()
+        {
+            task.wake_by_ref();
+        }
+    }
+}
+
+/// Whether a client's script is to return the keys that it reads. A report would hide them in its own reply.
+pub(super) fn lists_reads(session: &Session, quorum: Quorum) -> bool {
+    let tracking = session.tracking.as_ref();
+    tracking.is_some_and(|it| it.remembers() && it.is_supported && !quorum.report)
+}
+
+impl Server {
+    /// Removes a client that has turned tracking off.
+    pub(super) fn stop_tracking(&self, session: &mut Session) {
+        session.quorum.writer = None;
+        self.tracking.hold_back(session.id, HoldBack::Nothing);
+        self.tracking.disable(session.id);
+    }
+
+    /// Enters a client with new options, and replies once the changes of all nodes arrive here.
+    pub(super) fn start_tracking(
+        &self,
+        session: &Session,
+        options: &Arc<TrackingOptions>,
+        is_new: bool,
+        reply: Reply,
+    ) -> Started {
+        let id = session.id;
+        if let Some(client) = self.clients.get(id) {
+            self.tracking
+                .enable(id, options.clone(), self.delivery(client, options.clone()));
+        }
+        let (table, tracking) = (
+            self.tracking.clone(),
+            self.node().coordinator.tracking.clone(),
+        );
+        Started::Later(Box::pin(async move {
+            tracking.connect().await;
+            if is_new {
+                table.discard_held(id);
+            }
+            reply.into()
+        }))
+    }
+
+    fn delivery(
+        &self,
+        client: Arc<Client>,
+        options: Arc<TrackingOptions>,
+    ) -> impl Fn(Invalidation) + Send + use<> {
+        let target = options.redirect.and_then(|id| self.clients.get(id));
+        move |invalidation| match &target {
+            Some(target) if !target.mailbox.is_closed.load(Ordering::Acquire) => {
+                target.post(|mail| mail.redirected.push(invalidation));
+            }
+            None if options.redirect.is_none() => client.post(|mail| mail.own.push(invalidation)),
+            _ => {
+                options.redirect_broken.store(true, Ordering::Relaxed);
+                client.post(|mail| mail.broken_redirect = options.redirect);
+            }
+        }
+    }
+
+    /// Notes a tracking client's command before it starts.
+    #[cold]
+    pub(super) fn track(&self, node: &Arc<Node>, session: &Session, call: &Call, quorum: Quorum) {
+        let (table, id, flags) = (&self.tracking, session.id, call.spec.flags);
+        let is_script = matches!(call.spec.run, Handler::Script(_));
+        let uses_keys = is_script || flags.has(Flags::READONLY) || flags.has(Flags::WRITE);
+        let Some(tracking) = session.tracking.as_ref().filter(|_| uses_keys) else {
+            return;
+        };
+        table.hold_back(id, HoldBack::Everything);
+        if flags.has(Flags::READONLY) {
+            if !is_script && tracking.remembers() {
+                table.remember(id, call.keys());
+            }
+        } else if quorum.writer.is_none() {
+            // Another node's report may come after the reply, and the client is to see its own write at once.
+            let (coordinator, view) = (&node.coordinator, node.coordinator.view.load());
+            let elsewhere = call.keys().filter(|key| {
+                view.coordinator(coordinator.region_of(session.db, key).partition) != Some(view.me)
+            });
+            table.invalidate_for(id, elsewhere);
+        }
+        let is_replaced = !Arc::ptr_eq(node, &self.current.load());
+        if is_replaced || is_script && tracking.remembers() && !lists_reads(session, quorum) {
+            table.invalidate_all_for(id);
+        }
+    }
+}

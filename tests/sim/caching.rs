@@ -1,0 +1,489 @@
+//! A client that caches by the rules keeps no stale value: see rule 21 (invalidation).
+//!
+//! Clients on all nodes read, write and cache a few keys while faults happen. A client checks each cached value against an untracked
+//! read. If they differ, an invalidation must arrive in time, and nobody writes the key meanwhile, since that would hide a lost one.
+//!
+//! `REDYNAMO_SEEDS` and `REDYNAMO_FIRST` choose the seeds. Every fifth seed has no faults, except that half of those lose polls.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use redynamo::base::id::Db;
+use redynamo::base::rng::Rng;
+use redynamo::commands::core::caching::{TrackingMode, TrackingOptions, WriterId};
+use redynamo::commands::core::session::{ClientMode, Quorum};
+use redynamo::commands::core::spec::ClusterCall;
+use redynamo::commands::resolve;
+use redynamo::env::{CallError, Env};
+use redynamo::lua::Program;
+use redynamo::node::NodeOptions;
+use redynamo::peer::{Request, Response};
+use redynamo::replication::scripts::{read_keys, script};
+use redynamo::replication::tracking::{HoldBack, Invalidation, TrackingTable};
+use redynamo::replication::{Coordinator, Task};
+use redynamo::resp::{Arguments, Reply};
+use redynamo::sim::config::Faults;
+use redynamo::sim::layouts::Operators;
+use redynamo::sim::{SimConfig, World, assertions, nemesis};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use super::campaign::{cpu_time, watchdog};
+use super::{log_if_asked, number, simulate};
+
+/// How many seeds a plain `cargo test` runs.
+const SEEDS: u64 = 30;
+/// A hash, a counter and three strings.
+const KEYS: [&str; 5] = ["h", "n", "a", "b", "c"];
+/// How long clients go on after the faults, while hints and syncs merge what was written apart.
+const HEALING: Duration = Duration::from_millis(1_200);
+/// Time is counted in these steps, so that a pause of the client's node counts as one.
+const STEP: Duration = Duration::from_millis(20);
+const STALE: &str = "a stale value";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    /// A gap in a key log is taken for no change.
+    GapIgnored,
+    /// Only the first change of a page counts.
+    PageCut,
+    /// A poll that fails is taken for no change.
+    FailureIgnored,
+    /// Every change of another node counts as the first client's own.
+    WrongWriter,
+    /// A key is remembered after its read.
+    RememberedAfterRead,
+    /// An invalidation may overtake a reply.
+    NotHeldBack,
+    /// A script's keys are remembered without a look at what has changed meanwhile.
+    ScriptUnchecked,
+}
+
+#[derive(Debug, Default)]
+struct Tally {
+    /// Cached values that were right.
+    hits: u64,
+    /// Cached values that were dropped by name.
+    by_key: u64,
+    /// Cached values that were dropped with all others.
+    by_all: u64,
+}
+
+#[test]
+fn no_client_keeps_a_stale_value() {
+    log_if_asked();
+    let first = number("REDYNAMO_FIRST").unwrap_or_default();
+    let count = number("REDYNAMO_SEEDS").unwrap_or(SEEDS);
+    let (tally, mut failed) = (Arc::default(), Vec::new());
+    for seed in first..first + count {
+        let violations = run_seed(seed, None, &tally);
+        if !violations.is_empty() {
+            println!(
+                "REDYNAMO_FIRST={seed} REDYNAMO_SEEDS=1\n  {}",
+                violations.join("\n  ")
+            );
+            failed.push(seed);
+        }
+    }
+    let tally = tally.lock();
+    println!("{count} seeds in {:.1?} of CPU: {tally:?}", cpu_time());
+    assert!(failed.is_empty(), "seeds {failed:?}");
+    // A node that always invalidated everything would keep the rule too.
+    assert!(tally.hits.min(tally.by_key) >= 5 * count.saturating_sub(5));
+}
+
+#[test]
+fn planted_bugs_leave_stale_values() {
+    for bug in [
+        Bug::GapIgnored,
+        Bug::PageCut,
+        Bug::FailureIgnored,
+        Bug::WrongWriter,
+        Bug::RememberedAfterRead,
+        Bug::NotHeldBack,
+        Bug::ScriptUnchecked,
+    ] {
+        let shows = |seed: &u64| {
+            let violations = run_seed(*seed, Some(bug), &Arc::default());
+            violations.iter().any(|it| it.starts_with(STALE))
+        };
+        // Seeds without faults are the cheapest, and the least likely to invalidate everything.
+        let seed = (0..2_000).step_by(5).find(shows);
+        println!("{bug:?}: seed {seed:?}");
+        assert!(seed.is_some(), "{bug:?} is not found");
+    }
+}
+
+/// The clusters, quorums and faults of the other seeds, for a shorter time.
+fn draw(seed: u64, rng: &mut Rng) -> SimConfig {
+    let mut drawn = std::iter::repeat_with(|| SimConfig::draw(rng));
+    let mut config = drawn
+        .find(|it| it.old.is_empty() && it.nodes <= 5 && !it.is_calm())
+        .unwrap();
+    config.chaos = Duration::from_millis(2_000 + rng.below(2_000));
+    if seed.is_multiple_of(5) {
+        (config.faults, config.operators, config.drift) =
+            (Faults::default(), Operators::default(), 0);
+        config.options.peer_timeout = NodeOptions::default().peer_timeout;
+        config.chaos = Duration::ZERO;
+    }
+    config
+}
+
+fn run_seed(seed: u64, bug: Option<Bug>, tally: &Arc<Mutex<Tally>>) -> Vec<String> {
+    let _running = watchdog(seed);
+    simulate(async {
+        let mut rng = Rng::new(seed);
+        let world = World::new(draw(seed, &mut rng), rng.fork(), None);
+        world.start_all();
+        assert!(world.settled(Duration::from_secs(60)).await, "seed {seed}");
+        // Other faults that fail polls for long also change views, which would hide what a failed poll does.
+        let fail_from = (seed % 10 == 5).then(|| Instant::now() + HEALING / 2);
+        if bug.is_some() || fail_from.is_some() {
+            spoil_polls(&world, bug, fail_from);
+        }
+        let run = Arc::new(Run {
+            end: Instant::now() + world.config.chaos + HEALING,
+            world: world.clone(),
+            bug,
+            tally: tally.clone(),
+            frozen: Mutex::default(),
+        });
+        let faults = async {
+            let sources = nemesis::unleash(&world);
+            sleep(world.config.chaos).await;
+            drop(sources);
+            world.calm();
+        };
+        let clients = (0..world.len().max(3)).map(|number| run.connect_until_the_end(number));
+        tokio::join!(faults, join_all(clients));
+        world.end();
+        let mut violations = assertions::take();
+        violations.extend_from_slice(world.oracle.lock().violations());
+        violations
+    })
+}
+
+/// Plants the bugs that show in polls, and loses all their answers from some time on.
+fn spoil_polls(world: &World, bug: Option<Bug>, fail_from: Option<Instant>) {
+    let last_pages = Arc::new(Mutex::new(BTreeMap::new()));
+    *world.net.interceptor.lock() = Some(Arc::new(move |ends, request, send| {
+        let (call, last_pages) = (send(&request), last_pages.clone());
+        if !matches!(request, Request::KeyLog(_)) {
+            return call;
+        }
+        let spoiled = async move {
+            let is_lost = fail_from.is_some_and(|from| Instant::now() >= from);
+            let answer = if is_lost {
+                Err(CallError::NoAnswer)
+            } else {
+                call.await
+            };
+            let mut page = match answer {
+                Ok(Response::KeyLog(page)) => page,
+                failed if bug == Some(Bug::FailureIgnored) => {
+                    sleep(STEP).await;
+                    let last = last_pages.lock().get(&ends).cloned();
+                    return last.map_or(failed, |page| Ok(Response::KeyLog(page)));
+                }
+                failed => return failed,
+            };
+            let mut empty = page.clone();
+            empty.changes = Some(Vec::new());
+            last_pages.lock().insert(ends, empty.clone());
+            match (bug, &mut page.changes) {
+                (Some(Bug::GapIgnored), None) => page = empty,
+                (Some(Bug::PageCut), Some(changes)) => changes.truncate(1),
+                (Some(Bug::WrongWriter), Some(changes)) => {
+                    changes
+                        .iter_mut()
+                        .for_each(|it| it.writer = Some(WriterId::MIN));
+                }
+                _ => {}
+            }
+            Ok(Response::KeyLog(page))
+        };
+        spoiled.boxed()
+    }));
+}
+
+struct Run {
+    world: Arc<World>,
+    bug: Option<Bug>,
+    end: Instant,
+    tally: Arc<Mutex<Tally>>,
+    /// Until when each key is not written.
+    frozen: Mutex<BTreeMap<&'static str, Instant>>,
+}
+
+impl Run {
+    /// A connection ends with its node, and the next one begins with an empty cache.
+    async fn connect_until_the_end(self: &Arc<Self>, number: usize) {
+        let at = number % self.world.len();
+        while Instant::now() < self.end {
+            if let Some((node, env)) = self.world.node(at).filter(|_| self.world.serves(at)) {
+                let client = Client::new(self.clone(), node.coordinator.clone(), number as u64);
+                let (open, closed) = oneshot::channel::<()>();
+                env.spawn(client.work().map(move |()| drop(open)).boxed());
+                let _ = closed.await;
+            }
+            sleep(5 * STEP).await;
+        }
+    }
+
+    fn is_frozen(&self, key: &str) -> bool {
+        self.frozen
+            .lock()
+            .get(key)
+            .is_some_and(|until| Instant::now() < *until)
+    }
+}
+
+/// A client, and what its connection does for it.
+struct Client {
+    run: Arc<Run>,
+    coordinator: Arc<Coordinator>,
+    table: Arc<TrackingTable>,
+    id: u64,
+    options: Arc<TrackingOptions>,
+    cache: Arc<Mutex<BTreeMap<Bytes, Reply>>>,
+}
+
+impl Client {
+    fn new(run: Arc<Run>, coordinator: Arc<Coordinator>, id: u64) -> Client {
+        let (mode, prefixes) = match run.world.below(4) {
+            0 => (TrackingMode::Broadcast, KEYS.map(Bytes::from).into()),
+            _ => (TrackingMode::Reads, [].into()),
+        };
+        let options = TrackingOptions {
+            mode,
+            prefixes,
+            no_loop: run.world.below(2) == 0,
+            writer_number: (id << 32).into(),
+            redirect: None,
+            redirect_broken: false.into(),
+        };
+        let table = coordinator.tracking.table();
+        table.set_max_keys(if run.world.below(8) == 0 { 3 } else { 0 });
+        Client {
+            run,
+            coordinator,
+            table,
+            id,
+            options: Arc::new(options),
+            cache: Arc::default(),
+        }
+    }
+
+    async fn work(self) {
+        let (cache, tally) = (self.cache.clone(), self.run.tally.clone());
+        self.table
+            .enable(self.id, self.options.clone(), move |invalidation| {
+                let (mut cache, mut tally) = (cache.lock(), tally.lock());
+                match invalidation {
+                    Invalidation::Keys(keys) => {
+                        tally.by_key +=
+                            keys.iter().filter_map(|key| cache.remove(key)).count() as u64
+                    }
+                    Invalidation::All => tally.by_all += std::mem::take(&mut *cache).len() as u64,
+                }
+            });
+        self.coordinator.tracking.connect().await;
+        self.table.discard_held(self.id);
+        self.table.hold_back(self.id, HoldBack::Nothing);
+        let world = &self.run.world;
+        while Instant::now() < self.run.end && world.below(200) > 0 {
+            let key = KEYS[world.below(KEYS.len() as u64) as usize];
+            if world.below(5) == 0 {
+                self.write(key).await;
+            } else if self.cached(key).is_some() {
+                self.check(key).await;
+            } else {
+                self.read(key).await;
+            }
+            sleep(Duration::from_millis(1 + world.below(90))).await;
+        }
+        join_all(KEYS.map(|key| self.check(key))).await;
+        self.table.disable(self.id);
+    }
+
+    fn cached(&self, key: &str) -> Option<Reply> {
+        self.cache.lock().get(key.as_bytes()).cloned()
+    }
+
+    async fn read(&self, key: &'static str) {
+        let Client { run, table, id, .. } = self;
+        let (name, remembers) = (Bytes::from(key), self.options.mode == TrackingMode::Reads);
+        if run.bug != Some(Bug::NotHeldBack) {
+            table.hold_back(*id, HoldBack::Everything);
+        }
+        let reply = if remembers && run.world.below(4) == 0 {
+            self.read_by_script(key).await
+        } else {
+            let is_late = run.bug == Some(Bug::RememberedAfterRead);
+            table.remember(*id, (remembers && !is_late).then_some(&name));
+            let reply = value_at(&self.coordinator, key).await;
+            self.await_connection().await;
+            table.remember(*id, (remembers && is_late).then_some(&name));
+            reply
+        };
+        if !reply.is_error() {
+            self.cache.lock().insert(name, reply);
+        }
+        table.hold_back(*id, HoldBack::Nothing);
+    }
+
+    async fn read_by_script(&self, key: &'static str) -> Reply {
+        let program = Arc::new(Program::new("return redis.call(unpack(ARGV))".into()).unwrap());
+        let args = words(&read_of(key));
+        let mut task = script::task(
+            Db(0),
+            Quorum::PLAIN,
+            &program.into(),
+            true,
+            None,
+            &key.into(),
+            (&[], &args),
+        );
+        script::list_reads(&mut task);
+        let coordinator = self.coordinator.clone();
+        let started = self
+            .coordinator
+            .start_step(task, ClientMode::Standalone, move |task| {
+                coordinator.start(task)
+            });
+        let result = self
+            .coordinator
+            .finish(started)
+            .await
+            .gathered()
+            .await
+            .reply;
+        self.await_connection().await;
+        if self.run.bug == Some(Bug::ScriptUnchecked) {
+            self.table.hold_back(self.id, HoldBack::Everything);
+        }
+        read_keys::detach(result, &self.table, self.id)
+    }
+
+    /// A reply waits for its connection's turn, and for the rest of its pipeline.
+    async fn await_connection(&self) {
+        sleep(Duration::from_millis(self.run.world.below(20))).await;
+    }
+
+    async fn write(&self, key: &'static str) {
+        let Client {
+            run,
+            coordinator,
+            options,
+            ..
+        } = self;
+        let value = run.world.below(1_000_000);
+        let line = match (key, run.world.below(24)) {
+            (_, 0) => "FLUSHDB".to_owned(),
+            (_, 1..=3) => format!("DEL {key}"),
+            ("h", 4..=8) => format!("HDEL h {}", value % 2),
+            ("h", _) => format!("HSET h {} {value}", value % 2),
+            ("n", _) => "INCR n".to_owned(),
+            (_, 4..=9) => format!("SET {key} {value} PX {}", 1 + value % 500),
+            (_, 10..=11) => format!("PEXPIRE {key} {}", 1 + value % 500),
+            (_, 12) => format!("DYNAMO.PUT {key} - {value}"),
+            (_, 13..=14) => format!("DYNAMO.PUT {key} - {value} PX {}", 1 + value % 500),
+            (_, 15..=17) => format!("MSET a {value} b {value} c {value}"),
+            _ => format!("SET {key} {value}"),
+        };
+        let writer = options.no_loop.then(|| options.writer());
+        let task = task_of(
+            &line,
+            Quorum {
+                writer,
+                ..Quorum::PLAIN
+            },
+        );
+        let keys: Vec<Bytes> = task.call().keys().cloned().collect();
+        let is_written = |key: &str| keys.is_empty() || keys.iter().any(|it| it == key);
+        if KEYS.iter().any(|key| is_written(key) && run.is_frozen(key)) {
+            return;
+        }
+        let reply = if keys.is_empty() {
+            coordinator
+                .sweep(ClusterCall::Flush(Some(Db(0))), task, None.into())
+                .await
+                .reply
+        } else {
+            coordinator.run(task).await.reply
+        };
+        tracing::trace!(
+            "{} ms: client {}: {line}: {reply:?}",
+            run.world.net.now_ms(),
+            self.id
+        );
+        // With NOLOOP a client answers for its own writes.
+        self.cache
+            .lock()
+            .retain(|key, _| !options.no_loop || !keys.contains(key));
+    }
+
+    async fn check(&self, key: &'static str) {
+        let (world, Some(cached)) = (&self.run.world, self.cached(key)) else {
+            return;
+        };
+        // Under faults, another node may be on the other side of a cut.
+        let other = world
+            .node(world.below(world.len() as u64) as usize)
+            .filter(|_| world.config.is_calm());
+        let asked = other.map_or(self.coordinator.clone(), |(node, _)| {
+            node.coordinator.clone()
+        });
+        let value = value_at(&asked, key).await;
+        if value.is_error() || value == cached {
+            self.run.tally.lock().hits += u64::from(value == cached);
+            return;
+        }
+        // The look at deadlines, a poll that was on its way, and one that fails.
+        let allowed = Duration::from_millis(750) + 2 * world.config.options.peer_timeout;
+        for _ in 0..allowed.as_millis() / STEP.as_millis() {
+            if self.cached(key).is_none() {
+                return;
+            }
+            self.run
+                .frozen
+                .lock()
+                .insert(key, Instant::now() + 2 * STEP);
+            sleep(STEP).await;
+        }
+        let (now, id, options) = (world.net.now_ms(), self.id, &self.options);
+        let stale = format!(
+            "{STALE} at {now} ms: client {id} keeps {key} = {cached:?}, not {value:?}; {options:?}"
+        );
+        world.oracle.lock().violate(stale);
+    }
+}
+
+fn words(line: &str) -> Arguments {
+    line.split(' ')
+        .map(|word| Bytes::from(word.to_owned()))
+        .collect()
+}
+
+fn task_of(line: &str, quorum: Quorum) -> Task {
+    let args = words(line);
+    Task::new(resolve(&args).unwrap(), args, Db(0), quorum)
+}
+
+fn read_of(key: &str) -> String {
+    match key {
+        "h" => "HMGET h 0 1".to_owned(),
+        _ => format!("GET {key}"),
+    }
+}
+
+async fn value_at(coordinator: &Arc<Coordinator>, key: &str) -> Reply {
+    let task = task_of(&read_of(key), Quorum::PLAIN);
+    coordinator.run(task).await.reply.into_whole()
+}
