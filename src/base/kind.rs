@@ -16,6 +16,10 @@ pub enum Kind {
     List = 4,
     /// A row for each entry, and side rows for its last id and its groups.
     Stream = 5,
+    /// A row for each value of a JSON document. [`Tag`] uses 6 and 7.
+    Json = 8,
+    /// Rows for the layers of a Bloom filter, and for blocks of their bits.
+    Bloom = 9,
 }
 
 /// What a row is within its key: the byte between key and element.
@@ -40,8 +44,15 @@ const INDEX: u8 = 0x80;
 
 impl Kind {
     /// Every kind of collection.
-    pub const COLLECTIONS: [Kind; 5] =
-        [Kind::Hash, Kind::Set, Kind::Zset, Kind::List, Kind::Stream];
+    pub const COLLECTIONS: [Kind; 7] = [
+        Kind::Hash,
+        Kind::Set,
+        Kind::Zset,
+        Kind::List,
+        Kind::Stream,
+        Kind::Json,
+        Kind::Bloom,
+    ];
 
     /// Redis' name for it.
     pub const fn name(self) -> &'static str {
@@ -52,6 +63,8 @@ impl Kind {
             Kind::Zset => "zset",
             Kind::List => "list",
             Kind::Stream => "stream",
+            Kind::Json => "ReJSON-RL",
+            Kind::Bloom => "MBbloom--",
         }
     }
 
@@ -135,6 +148,8 @@ mod tests {
             (3, "zset"),
             (4, "list"),
             (5, "stream"),
+            (8, "ReJSON-RL"),
+            (9, "MBbloom--"),
         ];
         for (number, name) in all {
             let kind = Kind::of_number(number).unwrap();

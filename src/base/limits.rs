@@ -68,6 +68,15 @@ pub const MAX_FRAME_BYTES: usize = 768 * 1024 * 1024;
 /// the default of Redis' `proto-max-bulk-len`. What a client sends is held to the setting of that name instead.
 pub const MAX_STRING_BYTES: usize = 512 * 1024 * 1024;
 
+/// Most levels of containers in a JSON document, as in Redis.
+pub const MAX_JSON_DEPTH: usize = 127;
+
+/// Most JSON values that one command writes to a key. Each is a row of its draft.
+pub const MAX_JSON_VALUES: usize = 4 << 20;
+
+/// Most bytes of a Bloom filter, enough for Redis' largest capacity at its default error rate. An export holds them in memory.
+pub const MAX_BLOOM_BYTES: u64 = 2 << 30;
+
 /// Most commands that a node coordinates, or has forwarded, at once; what comes beyond is refused before anything is done.
 /// Each client may have many in its pipeline, and each holds a few hundred bytes besides its arguments.
 pub const MAX_COMMANDS_UNDER_WAY: usize = 65_536;

@@ -13,6 +13,8 @@ pub mod kind;
 pub mod lanes;
 pub mod latency;
 pub mod limits;
+pub mod murmur;
+pub mod narrow_float;
 pub mod num;
 pub mod rdb;
 pub mod rng;

@@ -29,6 +29,7 @@ pub const FEATURES: u64 = REQUIRED_FEATURES
     | OUTCOMES
     | IDENTITY
     | CLEAR_DOTS
+    | MODULE_TYPES
     | BACKUP_CATALOG
     | STEPS
     | BACKUP_FORMAT_2
@@ -48,6 +49,9 @@ pub const BACKUP_CATALOG: u64 = 1 << 17;
 
 /// The node reads backups that are compressed and hold users.
 pub const BACKUP_FORMAT_2: u64 = 1 << 23;
+
+/// The node stores JSON documents and Bloom filters.
+pub const MODULE_TYPES: u64 = 1 << 24;
 
 /// The node answers [`crate::peer::Request::Step`].
 pub const STEPS: u64 = 1 << 18;

@@ -520,6 +520,13 @@ impl ClusterView {
         self.has_steps
     }
 
+    /// Whether all members can store JSON documents and Bloom filters.
+    pub fn has_module_types(&self) -> bool {
+        self.nodes
+            .keys()
+            .all(|node| self.can(*node, super::member::MODULE_TYPES))
+    }
+
     /// The owners of a region, in the order in which they become its coordinator.
     pub fn succession(&self, region: Region) -> SmallVec<[NodeId; 4]> {
         Succession::new(&self.ring, &self.nodes).of(self.ring.owners_of(region))

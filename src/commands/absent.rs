@@ -75,7 +75,7 @@ const DRAIN: &str = "DYNAMO DRAIN has a node hand over its data and stay";
 const NO_ELECTIONS: &str =
     "nodes watch each other, and any live one can be the master: there is nothing to manage";
 const NO_EPOCHS: &str = "there are no epochs; DYNAMO LAYOUT shows which layout is in force";
-const NO_MODULES: &str = "there are no modules";
+const NO_MODULES: &str = "JSON and Bloom filters are built in; no others can be loaded";
 const NO_REPLICATION: &str = "nodes are equal, none replicates another; --join makes a cluster, and `redynamo import` follows a Redis";
 const NO_TRACKING: &str =
     "values must not be cached on the strength of it yet; CLIENT TRACKING OFF is accepted";

@@ -6,6 +6,7 @@ use super::acl::categories;
 use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX};
 use super::core::host::CommandQuery;
+use super::core::modules::MODULES;
 use super::core::spec::{Flags, Keys, Spec};
 use super::docs::{access_of_call, all_docs, all_entries, commands, entry, named_docs};
 use super::table::{by_full_name, everything, lookup};
@@ -67,7 +68,11 @@ fn list(call: &Call) -> Answer {
         [by, kind, arg] if by.eq_ignore_ascii_case(b"filterby") => match &kind.to_ascii_lowercase()
             [..]
         {
-            b"module" => Box::new(|_| false),
+            b"module" => Box::new(|spec| {
+                MODULES
+                    .iter()
+                    .any(|(name, group)| *arg == name.as_bytes() && spec.group == *group)
+            }),
             b"aclcat" => Box::new(|spec| {
                 categories(spec)
                     .iter()

@@ -4,7 +4,7 @@
 //! expiry before and after) and from the command's declaration, so no command can forget one. If a
 //! write finds an expired key that was not yet deleted, `expired` is published first.
 //!
-//! Deliberately absent: `keymiss` (reads are not watched), `evicted` and what modules do, of which there is none here.
+//! Deliberately absent: `keymiss` (reads are not watched) and `evicted`.
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -41,6 +41,8 @@ impl Classes {
     pub const HASH: Classes = Classes(1 << 6);
     /// `z`
     pub const SORTED_SET: Classes = Classes(1 << 7);
+    /// `d`: JSON documents.
+    pub const MODULE: Classes = Classes(1 << 24);
     /// `x`: what has expired.
     pub const EXPIRED: Classes = Classes(1 << 8);
     /// `t`
@@ -50,7 +52,7 @@ impl Classes {
 
     /// As `notify-keyspace-events` spells them; letters that name nothing that happens here are passed over.
     pub fn of(text: &str) -> Classes {
-        const ALL: &str = "g$lshzxt";
+        const ALL: &str = "g$lshzxtd";
         let letters = text.chars().flat_map(|letter| match letter {
             'A' => ALL.chars().collect::<Vec<_>>(),
             letter => vec![letter],
@@ -69,6 +71,7 @@ impl Classes {
             'l' => Classes::LIST,
             's' => Classes::SET,
             'h' => Classes::HASH,
+            'd' => Classes::MODULE,
             'z' => Classes::SORTED_SET,
             'x' => Classes::EXPIRED,
             't' => Classes::STREAM,
@@ -207,7 +210,10 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                     add(class, name);
                 }
             }
-            add(Classes::GENERIC, word(b"del"));
+            // In Redis a module deletes its key without this event.
+            if class != Classes::MODULE {
+                add(Classes::GENERIC, word(b"del"));
+            }
         }
         (before, Some(end)) => {
             if before.is_none() {
@@ -273,6 +279,7 @@ fn class_of(spec: &Spec) -> Classes {
         Group::List => Classes::LIST,
         Group::SortedSet | Group::Geo => Classes::SORTED_SET,
         Group::Stream => Classes::STREAM,
+        Group::Json | Group::Bloom => Classes::MODULE,
         Group::Generic
         | Group::Connection
         | Group::PubSub

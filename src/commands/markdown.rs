@@ -32,7 +32,7 @@ pub fn commands_markdown() -> String {
     out
 }
 
-const GROUPS: [Group; 17] = [
+const GROUPS: [Group; 19] = [
     Group::String,
     Group::Hash,
     Group::Set,
@@ -42,6 +42,8 @@ const GROUPS: [Group; 17] = [
     Group::Stream,
     Group::Bitmap,
     Group::Hyperloglog,
+    Group::Json,
+    Group::Bloom,
     Group::Generic,
     Group::Connection,
     Group::PubSub,

@@ -15,6 +15,7 @@
 pub mod absent;
 pub mod acl;
 pub mod bitmap;
+pub mod bloom;
 pub mod core;
 pub mod describe;
 pub mod docs;
@@ -27,6 +28,7 @@ pub mod geo;
 pub mod hash;
 pub mod help;
 pub mod hyperloglog;
+pub mod json;
 pub mod list;
 pub mod markdown;
 pub mod node;

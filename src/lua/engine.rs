@@ -411,7 +411,19 @@ impl Engine {
                 None => refused("ERR Invalid command passed to redis.acl_check_cmd()"),
             };
         }
-        match host.call(args) {
+        let called = match host.call(args) {
+            // One of the two may be an error, which has to be raised.
+            Called::Answered(Reply::ByProtocol(both)) => {
+                let [resp2, resp3] = *both;
+                Called::Answered(if self.protocol.get() == Protocol::Resp3 {
+                    resp3
+                } else {
+                    resp2
+                })
+            }
+            called => called,
+        };
+        match called {
             Called::Answered(Reply::Error(text)) => {
                 Err(mlua::Error::external(Raised::Command(text)))
             }

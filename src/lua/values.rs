@@ -119,6 +119,7 @@ pub(super) fn from_reply(lua: &Lua, reply: &Reply, protocol: Protocol) -> mlua::
             single(lua, "set", Value::Table(set))
         }
         Reply::Set(items) => list(lua, items.iter(), protocol),
+        Reply::ByProtocol(both) => from_reply(lua, &both[usize::from(rich)], protocol),
         Reply::Long(long) => from_reply(lua, &long.whole(), protocol),
         Reply::Map(pairs) | Reply::Named(pairs) if rich => {
             let map = lua.create_table()?;

@@ -562,16 +562,27 @@ pub trait Look: ReadText {
         &mut self,
         key: &[u8],
         held: HeldKind,
+        each: impl FnMut(Element) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.each_in(key, held, Span::default(), each)
+    }
+
+    /// Calls `each` with every element in a span, in order.
+    fn each_in<E: From<Fault>>(
+        &mut self,
+        key: &[u8],
+        held: HeldKind,
+        span: Span,
         mut each: impl FnMut(Element) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut from = Some(Bytes::new());
+        let mut from = Some(Bytes::copy_from_slice(span.from));
         while let Some(first) = from {
             let (elements, next) = self.page(
                 key,
                 held,
                 Span {
                     from: &first,
-                    to: None,
+                    to: span.to,
                 },
                 PAGE,
             )?;

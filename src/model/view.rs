@@ -189,6 +189,11 @@ pub trait RowSource {
         100
     }
 
+    /// Whether all members can store JSON documents and Bloom filters.
+    fn allows_module_types(&self) -> bool {
+        true
+    }
+
     /// Up to which sizes collections count as compact.
     fn compact_limits(&self) -> CompactLimits {
         CompactLimits::default()

@@ -6,9 +6,12 @@
 //! drops the expiry of hash fields, builds each value in memory and refuses the files of Redis 8.8 and Valkey 9. `librdb` 0.2
 //! refuses those of Valkey 9, needs a newer Rust than we do, and would parse the payloads of clients in C. Neither writes RDB.
 
+pub mod bloom;
 mod foreign;
 mod input;
+mod json_text;
 mod lzf;
+mod module;
 mod packed;
 mod payload;
 mod reader;
@@ -83,7 +86,7 @@ impl Dialect {
 pub enum Type {
     /// One that redynamo has.
     Known(Kind),
-    /// A module's type or an array, by the name that `TYPE` gives it. The value is skipped and has no items.
+    /// Another module's type or an array, by the name that `TYPE` gives it. The value is skipped and has no items.
     Foreign(String),
 }
 
@@ -110,6 +113,15 @@ impl fmt::Display for StreamId {
 pub enum Item {
     /// A string. A [`DumpPayload`] yields it whole, a [`SnapshotReader`] yields a long one in consecutive parts.
     Text(Bytes),
+    /// A whole JSON document as text, which may be malformed.
+    Document(Bytes),
+    /// A part of a Bloom filter, as `BF.LOADCHUNK` takes it.
+    Chunk {
+        /// Where it ends.
+        cursor: u64,
+        /// The header, or bits.
+        data: Bytes,
+    },
     /// An element of a list, from head to tail, or a member of a set.
     Element(Bytes),
     /// A member of a sorted set.

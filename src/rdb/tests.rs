@@ -53,8 +53,8 @@ fn old_encodings_are_read_and_no_changed_byte_causes_a_panic() {
 }
 
 #[test]
-fn a_value_of_a_module_is_named_and_skipped() {
-    let module = b"\x07\x01j\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x02{}\x02\x07\x03\0\0\0\0\0";
+fn a_module_value_of_an_unknown_version_is_named_and_skipped() {
+    let module = b"\x07\x01j\x81\x45\xe2\x52\x38\xdf\x91\x2c\x09\x05\x02{}\x02\x07\x03\0\0\0\0\0";
     let keys = read(&[module, &b"\xfe\x02\xfd\x09\0\0\0\0\x01k\x01v"[..]].concat()).unwrap();
     assert_eq!(keys[0].0.kind, Type::Foreign("ReJSON-RL".into()));
     assert_eq!(

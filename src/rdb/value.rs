@@ -5,7 +5,7 @@ use std::io::Read;
 use super::input::{Input, Text};
 use super::packed::{Encoding, Packed};
 use super::stream::Stream;
-use super::{Dialect, Item, RdbError, Type, foreign};
+use super::{Dialect, Item, RdbError, Type, bloom, foreign, json_text, module};
 use crate::base::kind::Kind;
 use crate::base::num::parse_loose_f64;
 
@@ -35,6 +35,8 @@ pub(super) enum Value {
         left: u64,
     },
     Nodes(Nodes),
+    /// Items that have been read already.
+    Buffered(std::vec::IntoIter<Item>),
     Stream(Box<Stream>),
 }
 
@@ -80,7 +82,7 @@ impl Value {
             (3, _) => (Kind::Zset, plain(Shape::TextScore, input.length()?)),
             (4, _) => (Kind::Hash, plain(Shape::Field, input.length()?)),
             (5, _) => (Kind::Zset, plain(Shape::BinaryScore, input.length()?)),
-            (7, _) => return Ok((Type::Foreign(foreign::skip_module(input)?), Value::Done)),
+            (7, _) => return module_value(input),
             (9, _) => (Kind::Hash, packed(Shape::Field, Zipmap)),
             (10, _) => (Kind::List, packed(Shape::Element, Ziplist)),
             (11, _) => (Kind::Set, packed(Shape::Element, Intset)),
@@ -147,6 +149,7 @@ impl Value {
                 *left -= 1;
                 plain_item(input, *shape).map(Some)
             }
+            Value::Buffered(items) => Ok(items.next()),
             Value::Nodes(nodes) => nodes.next(input),
             Value::Stream(stream) => stream.next(input),
         }
@@ -175,6 +178,23 @@ impl Nodes {
             }
         }
     }
+}
+
+fn module_value(input: &mut Input<impl Read>) -> Result<(Type, Value), RdbError> {
+    let (name, version) = module::split_id(input.length()?);
+    let kind = Kind::COLLECTIONS
+        .into_iter()
+        .find(|kind| kind.name() == name);
+    let items = match kind {
+        Some(Kind::Json) => json_text::read(input, version)?.map(|text| vec![Item::Document(text)]),
+        Some(Kind::Bloom) => bloom::read(input, version)?,
+        _ => None,
+    };
+    input.skip_fields()?;
+    Ok(match kind.zip(items) {
+        Some((kind, items)) => (Type::Known(kind), Value::Buffered(items.into_iter())),
+        None => (Type::Foreign(name), Value::Done),
+    })
 }
 
 fn plain_item(input: &mut Input<impl Read>, shape: Shape) -> Result<Item, RdbError> {

@@ -4,6 +4,7 @@
 //! carries the oldest version that can hold it, so that a payload or file loads into as many servers as possible.
 
 mod listpack;
+mod module_values;
 mod stream;
 
 use bytes::{BufMut, Bytes};

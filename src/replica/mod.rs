@@ -298,6 +298,16 @@ impl Replica {
         self.row_cache.stream_block()
     }
 
+    /// Sets whether all members can store JSON documents and Bloom filters.
+    pub fn allow_module_types(&self, allowed: bool) {
+        self.row_cache.allow_module_types(allowed);
+    }
+
+    /// See [`Replica::allow_module_types`].
+    pub fn allows_module_types(&self) -> bool {
+        self.row_cache.allows_module_types()
+    }
+
     /// See [`Replica::set_compact_limits`].
     pub fn compact_limits(&self) -> CompactLimits {
         self.row_cache.compact_limits()

@@ -14,9 +14,10 @@ use crate::base::id::Db;
 use crate::base::id::{NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
+use crate::commands::core::modules::OLD_MEMBER;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::core::session::{ClientMode, Quorum};
-use crate::commands::core::spec::{Flags, Handler};
+use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::env::CallError;
 use crate::metrics;
 use crate::peer::{Request, Response};
@@ -34,6 +35,12 @@ impl Coordinator {
     pub fn start(self: &Arc<Self>, task: Task) -> Started {
         if task.args.len() >= MANY_ARGUMENTS {
             self.env.step_aside();
+        }
+        // An older coordinator would not even know the command.
+        if matches!(task.spec.group, Group::Json | Group::Bloom)
+            && !self.replica.allows_module_types()
+        {
+            return Started::Done(Finished::reply(Reply::error(OLD_MEMBER)));
         }
         if task.step.as_ref().is_some_and(|it| it.options.any_keys) {
             return self.start_in(entry::home_of(self, &task), task);

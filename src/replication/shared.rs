@@ -60,6 +60,7 @@ impl CoordinatorCore {
         databases: u16,
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
+        replica.allow_module_types(view.has_module_types());
         let progress = Progress::new(timeout);
         let (tell, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
@@ -83,6 +84,7 @@ impl CoordinatorCore {
 
     /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
+        self.replica.allow_module_types(view.has_module_types());
         self.view.store(Arc::new(view));
         *self.swapped.lock() = Instant::now();
     }

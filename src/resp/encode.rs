@@ -46,6 +46,7 @@ fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut
         Reply::Several(items) => items
             .iter()
             .for_each(|item| encode_at(item, protocol, depth, out)),
+        Reply::ByProtocol(both) => encode_at(&both[usize::from(resp3)], protocol, depth, out),
         Reply::Map(pairs) => map(pairs, protocol, depth, out),
         Reply::Pairs(pairs) => array_of_pairs(pairs, resp3, protocol, depth, out),
         Reply::Named(pairs) if resp3 => map(pairs, protocol, depth, out),
@@ -254,6 +255,7 @@ mod tests {
                     .collect(),
             ),
             Reply::Long(long) => frame2(&long.whole()),
+            Reply::ByProtocol(both) => frame2(&both[0]),
         }
     }
 
@@ -332,6 +334,7 @@ mod tests {
                 Frame3::Map { data, attributes }
             }
             Reply::Long(long) => frame3(&long.whole()),
+            Reply::ByProtocol(both) => frame3(&both[1]),
         }
     }
 

@@ -66,6 +66,8 @@ pub enum Reply {
     Several(Vec<Reply>),
     /// Many replies, read while they are written; also under a [name](Reply::Named). Inside another all of it at once.
     Long(Long),
+    /// The replies for RESP2 and RESP3, where neither follows from the other.
+    ByProtocol(Box<[Reply; 2]>),
 }
 
 impl From<NoHeadroom> for Reply {
@@ -120,6 +122,11 @@ impl Reply {
         )
     }
 
+    /// One reply for each protocol.
+    pub fn by_protocol(resp2: Reply, resp3: Reply) -> Self {
+        Reply::ByProtocol(Box::new([resp2, resp3]))
+    }
+
     /// Text for people.
     pub fn text(text: impl Into<Bytes>) -> Self {
         Reply::Verbatim {
@@ -159,6 +166,7 @@ impl Reply {
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::Named(pairs) => {
                 pairs.iter().map(pair).sum()
             }
+            Reply::ByProtocol(both) => both.iter().map(Reply::weight).sum(),
             _ => 0,
         }
     }
@@ -197,6 +205,7 @@ impl Reply {
                 put_bytes(out, text);
             }
             Reply::Array(items) | Reply::Several(items) => put_items(tag::ARRAY, items, depth, out),
+            Reply::ByProtocol(both) => put_items(tag::BY_PROTOCOL, &both[..], depth, out),
             Reply::Set(items) => put_items(tag::SET, items, depth, out),
             Reply::Push(items) => put_items(tag::PUSH, items, depth, out),
             Reply::Map(pairs) => put_pairs(tag::MAP, pairs, depth, out),
@@ -238,6 +247,11 @@ impl Reply {
                 text: reader.bytes()?,
             },
             tag::ARRAY => Reply::Array(read_items(reader, depth)?),
+            tag::BY_PROTOCOL => Reply::ByProtocol(
+                read_items(reader, depth)?
+                    .try_into()
+                    .map_err(|_| DecodeError::Invalid("reply by protocol"))?,
+            ),
             tag::SET => Reply::Set(read_items(reader, depth)?),
             tag::PUSH => Reply::Push(read_items(reader, depth)?),
             tag::MAP => Reply::Map(read_pairs(reader, depth)?),
@@ -274,6 +288,7 @@ mod tag {
     pub const NAMED: u8 = 17;
     pub const DECIMAL: u8 = 18;
     pub const NOT_YET: u8 = 19;
+    pub const BY_PROTOCOL: u8 = 20;
 }
 
 /// Most replies that room is made for before they have been read: one byte on the wire is forty in memory.

@@ -12,7 +12,7 @@ use super::process::{Cluster, Node, TIMEOUT, program};
 use super::wire::{Value, Wire};
 
 /// Waits until what was begun with a backup has ended, and answers how it stands.
-fn wait_for_backup(wire: &mut Wire) -> Value {
+pub fn wait_for_backup(wire: &mut Wire) -> Value {
     let began = Instant::now();
     loop {
         let status = wire.say("DYNAMO.BACKUP");

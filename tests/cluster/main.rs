@@ -32,6 +32,7 @@ mod limits;
 mod links;
 mod memory;
 mod mistakes;
+mod module_types;
 mod moving;
 mod one_redis;
 mod one_step;

@@ -314,6 +314,24 @@ fn a_link_with_a_node_of_0_2_0_is_made_only_to_the_member_that_was_dialled() {
 }
 
 #[test]
+fn json_and_bloom_filters_are_refused_while_a_node_of_0_2_0_is_a_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, _listener, _) = joined_by(&V0_2_0, dir.path());
+    let mut wire = node.wire();
+    let is_refused =
+        |reply: Value| reply.is_error() && reply.error().contains("finish the upgrade");
+    eventually("the member is known", || is_refused(wire.say("JSON.GET k")));
+    for line in [
+        "JSON.SET k $ 1",
+        "BF.ADD k a",
+        "EVAL redis.call('BF.ADD',KEYS[1],1) 1 k",
+        "EVAL redis.call('JSON.SET',KEYS[1],'$',1) 1 k",
+    ] {
+        assert!(is_refused(wire.say(line)), "{line}");
+    }
+}
+
+#[test]
 fn info_names_the_version_the_commit_and_the_data_format() {
     let cluster = Cluster::of(1, &[]);
     let info = cluster.nodes[0].wire().say("INFO").text();

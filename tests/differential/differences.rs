@@ -28,7 +28,24 @@ const DEPTH: &str =
     "each level takes room on the stack of a thread that serves clients: 200 are enough";
 const TRACKING: &str = "values must not be kept by clients that would never be told of a change";
 
+const MODULES: &str = "JSON and Bloom filters are listed as modules, as in Redis 8";
+
 const DIFFERENCES: &[Difference] = &[
+    Difference {
+        line: "MODULE LIST",
+        ours: "*2\r\n",
+        why: MODULES,
+    },
+    Difference {
+        line: "INFO modules",
+        ours: "",
+        why: MODULES,
+    },
+    Difference {
+        line: "INFO cluster modules",
+        ours: "",
+        why: MODULES,
+    },
     Difference {
         line: "PFADD runs a",
         ours: "-INVALIDOBJ Corrupted HLL object detected\r\n",

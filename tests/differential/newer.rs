@@ -77,6 +77,16 @@ fn a_node_and_a_cluster_give_the_recorded_replies() {
     }
 }
 
+/// The packaged servers lack these modules, so the long tests leave the files out. Each says where its replies are from.
+#[test]
+fn json_and_bloom_filters_give_the_expected_replies() {
+    let (node, cluster) = (Server::ours(), Server::our_cluster());
+    for name in ["json", "bloom"] {
+        check(&node, name);
+        check(&cluster[0], name);
+    }
+}
+
 mod long {
     use super::*;
     use crate::calls::Caller;

@@ -12,5 +12,6 @@ mod dashboards;
 mod documents;
 mod fuzz;
 mod metrics;
+mod module_types;
 mod resp;
 mod storage_kill;

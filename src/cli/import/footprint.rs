@@ -57,6 +57,8 @@ impl Footprint {
             Group::Set => Some(Kind::Set),
             Group::SortedSet | Group::Geo => Some(Kind::Zset),
             Group::Stream => Some(Kind::Stream),
+            Group::Json => Some(Kind::Json),
+            Group::Bloom => Some(Kind::Bloom),
             Group::Generic | Group::Scripting if spec.name != "MIGRATE" => None,
             _ => return None,
         };

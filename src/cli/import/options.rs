@@ -24,7 +24,7 @@ Options:
   --fail | --skip | --replace   for keys that the target already has: stop (the default), keep them, or overwrite them
   --db FROM:TO                  put a database under another number; may be repeated
   --match PATTERN               only keys that match; may be repeated
-  --type TYPE                   only string, hash, list, set, zset or stream; may be repeated
+  --type TYPE                   only string, hash, list, set, zset, stream, ReJSON-RL or MBbloom--; may be repeated
   --dry-run                     read everything, write nothing, and say what would not fit
   --partial                     exit with 0 although keys do not fit, or the end of the file is unreadable
   --list-omitted                name every key that is left out
@@ -126,9 +126,9 @@ impl Filter {
         while let Some(name) = take_value(words, "--type") {
             let mut kinds = Kind::COLLECTIONS.into_iter().chain([Kind::Text]);
             let kind = kinds.find(|kind| name.eq_ignore_ascii_case(kind.name()));
-            filter.kinds.push(
-                kind.ok_or_else(|| wrong("--type takes string, hash, list, set, zset or stream"))?,
-            );
+            filter.kinds.push(kind.ok_or_else(|| {
+                wrong("--type takes string, hash, list, set, zset, stream, ReJSON-RL or MBbloom--")
+            })?);
         }
         while let Some(pair) = take_value(words, "--db") {
             let pair = pair

@@ -289,7 +289,11 @@ impl<'a, 'job> Writer<'a, 'job> {
             {
                 Some(LONG_NAME)
             }
-            Item::Element(value) | Item::Field { value, .. } if is_long(value) => Some(LONG_VALUE),
+            Item::Element(value) | Item::Field { value, .. } | Item::Document(value)
+                if is_long(value) =>
+            {
+                Some(LONG_VALUE)
+            }
             Item::Entry { fields, .. } if fields.iter().any(is_long) => Some(LONG_VALUE),
             _ => None,
         }
@@ -303,6 +307,10 @@ impl<'a, 'job> Writer<'a, 'job> {
         match item {
             Item::Text(element) | Item::Element(element) => {
                 self.add(if kind == Kind::List { "RPUSH" } else { "SADD" }, [element])
+            }
+            Item::Document(text) => self.push(args!["JSON.SET", self.key(), "$", text]),
+            Item::Chunk { cursor, data } => {
+                self.push(args!["BF.LOADCHUNK", self.key(), cursor.to_string(), data])
             }
             Item::Scored { member, score } => self.add(
                 "ZADD",

@@ -3,7 +3,7 @@
 use crate::commands::core::spec::{Flags, Group, Spec};
 
 /// All categories, in Redis' order.
-pub const CATEGORIES: [&str; 22] = [
+pub const CATEGORIES: [&str; 24] = [
     "keyspace",
     "read",
     "write",
@@ -25,6 +25,8 @@ pub const CATEGORIES: [&str; 22] = [
     "connection",
     "transaction",
     "scripting",
+    "json",
+    "bloom",
     "dynamo",
 ];
 
@@ -38,6 +40,8 @@ pub fn categories(spec: &Spec) -> Vec<&'static str> {
         Group::List => &["list"],
         Group::SortedSet => &["sortedset"],
         Group::Geo => &["geo"],
+        Group::Json => &["json"],
+        Group::Bloom => &["bloom"],
         Group::Stream => &["stream"],
         Group::Bitmap => &["bitmap"],
         Group::Hyperloglog => &["hyperloglog"],

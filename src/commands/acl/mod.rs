@@ -286,7 +286,7 @@ mod tests {
         assert!(
             bench
                 .run("ACL CAT")
-                .starts_with("*22\r\n$8\r\nkeyspace\r\n")
+                .starts_with("*24\r\n$8\r\nkeyspace\r\n")
         );
         let text = bench.run("ACL CAT Connection");
         assert!(

@@ -155,6 +155,7 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
 /// No such subcommand of `container`.
 pub fn unknown_subcommand(container: &str, sub: &[u8]) -> CommandError {
     match container {
+        "JSON.DEBUG" => "ERR unknown subcommand - try `JSON.DEBUG HELP`".into(),
         "DEBUG" => unknown_or_misused(container, sub),
         _ => format!(
             "ERR unknown subcommand '{}'. Try {container} HELP.",

@@ -129,6 +129,10 @@ pub enum Group {
     Bitmap,
     /// `hyperloglog`
     Hyperloglog,
+    /// `json`
+    Json,
+    /// `bf`
+    Bloom,
     /// `generic`
     Generic,
     /// `connection`
@@ -160,6 +164,8 @@ impl Group {
             Group::Stream => "stream",
             Group::Bitmap => "bitmap",
             Group::Hyperloglog => "hyperloglog",
+            Group::Json => "json",
+            Group::Bloom => "bf",
             Group::Generic => "generic",
             Group::Connection => "connection",
             Group::PubSub => "pubsub",

@@ -84,6 +84,7 @@ impl Changes {
         let patch = match kind {
             Kind::List => list_changes(view, key, held, former, self)?,
             Kind::Stream => stream_changes(view, key, former, self)?,
+            Kind::Json | Kind::Bloom => Patch::Impossible,
             _ => self.patch_members(view, key, held, former)?,
         };
         match holds.ends.ms() {

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::causality::Cell;
 use crate::causality::expiry::of_whole;
+use crate::commands::bloom::BloomEncoder;
 use crate::commands::elements::piece;
+use crate::commands::json::JsonRows;
 use crate::commands::stream::StreamEncoder;
 use crate::model::ReadText;
 use crate::model::look::{PAGE, seen};
@@ -43,6 +45,8 @@ struct Collection {
     waiting: Vec<Element>,
     writer: CollectionWriter,
     stream: StreamEncoder,
+    json: JsonRows,
+    bloom: BloomEncoder,
 }
 
 impl KeyEncoder {
@@ -85,7 +89,9 @@ impl KeyEncoder {
         ) else {
             return Ok(());
         };
-        self.had_siblings |= tag.role() == RowRole::Element && has_siblings(&cell, self.now);
+        // The siblings of a Bloom filter are merged, not left out.
+        self.had_siblings |=
+            tag.role() == RowRole::Element && kind != Kind::Bloom && has_siblings(&cell, self.now);
         // Of several kinds the greatest answers, and its rows come last.
         self.had_siblings |= self
             .collection
@@ -110,7 +116,7 @@ impl KeyEncoder {
         let had_siblings = self.had_siblings || (text.is_some() && self.collection.is_some());
         let ((value, dropped_expiries), deadline) = match self.collection {
             Some(collection) => (
-                collection.finish(self.now, self.version),
+                collection.finish(self.now, self.version)?,
                 of_whole(self.head.versions()),
             ),
             None => text.map(|text| {
@@ -139,14 +145,18 @@ impl Collection {
             waiting: Vec::new(),
             writer: CollectionWriter::default(),
             stream,
+            json: JsonRows::default(),
+            bloom: BloomEncoder::default(),
         }
     }
 
     fn add(&mut self, tag: Tag, element: Element, now: u64) -> Result<(), Fault> {
-        if self.kind == Kind::Stream {
-            return self.stream.add(tag, &element, now);
+        match self.kind {
+            Kind::Stream => return self.stream.add(tag, &element, now),
+            Kind::Json => return self.json.add(&element, now),
+            Kind::Bloom => return self.bloom.add(&element, now),
+            _ => self.waiting.push(element),
         }
-        self.waiting.push(element);
         if self.waiting.len() as u64 > piece::MOST {
             self.write_waiting(now);
         }
@@ -174,9 +184,11 @@ impl Collection {
     }
 
     /// The value, and how many fields lost their expiry.
-    fn finish(mut self, now: u64, version: Option<RdbVersion>) -> (EncodedValue, u64) {
+    fn finish(mut self, now: u64, version: Option<RdbVersion>) -> Option<(EncodedValue, u64)> {
         match self.kind {
-            Kind::Stream => return (self.stream.finish(), 0),
+            Kind::Stream => return Some((self.stream.finish(), 0)),
+            Kind::Json => return Some((self.json.finish(), 0)),
+            Kind::Bloom => return Some((self.bloom.finish()?, 0)),
             Kind::Hash | Kind::Set => piece::arrange(self.kind, &mut self.waiting, now),
             _ => {}
         }
@@ -187,7 +199,7 @@ impl Collection {
         } else {
             0
         };
-        (self.writer.finish(self.kind, version), dropped)
+        Some((self.writer.finish(self.kind, version), dropped))
     }
 }
 

@@ -6,9 +6,11 @@ use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
+use crate::commands::bloom::restore_filter;
 use crate::commands::core::call::Call;
 pub use crate::commands::core::errors::BAD_FORMAT;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, invalid_expire};
+use crate::commands::json::restore_document;
 use crate::commands::list::{End, push};
 use crate::commands::stream::restore_stream;
 use crate::model::name::name_of;
@@ -109,6 +111,10 @@ pub(super) fn restore(call: &Call, draft: &mut Draft) -> Answer {
                 items,
                 call.arg(3).starts_with(&[STREAM_WITHOUT_COUNTERS]),
             )?;
+        } else if kind == Kind::Json {
+            restore_document(draft, key, items.next().transpose()?)?;
+        } else if kind == Kind::Bloom {
+            restore_filter(draft, key, items)?;
         } else {
             restore_collection(draft, key, kind, items)?;
         }
@@ -142,6 +148,7 @@ fn bounded_items(
                 consumer = name.len();
                 group + consumer
             }
+            Item::Chunk { data, .. } => data.len(),
             Item::Pending { .. } => group + consumer,
             _ => 0,
         };

@@ -30,6 +30,7 @@ pub(in crate::commands) fn encoding(call: &Call, view: &mut View) -> Answer {
         // What Redis calls them when they are large.
         Some(Kind::List) => Ok(Reply::bulk_static(list::ENCODING)),
         Some(Kind::Stream) => Ok(Reply::bulk_static("stream")),
+        Some(Kind::Json | Kind::Bloom) => Ok(Reply::bulk_static("raw")),
         _ => encoding_of_text(call, view),
     }
 }

@@ -259,32 +259,9 @@ fn sigma(mut x: f64) -> f64 {
     }
 }
 
-/// MurmurHash64A (Austin Appleby, in the public domain) with Redis' seed, so that both count an element alike.
+/// The hash of an element, with Redis' seed.
 fn murmur64(data: &[u8]) -> u64 {
-    const SEED: u64 = 0xadc8_3b19;
-    const M: u64 = 0xc6a4_a793_5bd1_e995;
-    const R: u32 = 47;
-    let mut hash = SEED ^ (data.len() as u64).wrapping_mul(M);
-    let mut chunks = data.chunks_exact(8);
-    for chunk in &mut chunks {
-        let word = chunk
-            .iter()
-            .rev()
-            .fold(0, |word, byte| word << 8 | u64::from(*byte))
-            .wrapping_mul(M);
-        hash = (hash ^ (word ^ word >> R).wrapping_mul(M)).wrapping_mul(M);
-    }
-    let rest = chunks.remainder();
-    if !rest.is_empty() {
-        hash = (hash
-            ^ rest
-                .iter()
-                .rev()
-                .fold(0, |word, byte| word << 8 | u64::from(*byte)))
-        .wrapping_mul(M);
-    }
-    hash = (hash ^ hash >> R).wrapping_mul(M);
-    hash ^ hash >> R
+    crate::base::murmur::murmur64(data, 0xadc8_3b19)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::facts::{CommandFacts, Facts, FollowerFacts};
 use crate::commands::core::host::Host;
+use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ClientMode, Session};
 use crate::resp::Reply;
 
@@ -81,7 +82,7 @@ const SECTIONS: [Section; 14] = [
     Section {
         title: "Modules",
         by_default: true,
-        fill: |_, _| {},
+        fill: modules,
     },
     Section {
         title: "Commandstats",
@@ -164,6 +165,16 @@ impl Lines {
     fn bytes(&mut self, name: &str, bytes: u64) {
         self.add(name, bytes);
         self.add(format_args!("{name}_human"), human(bytes));
+    }
+}
+
+fn modules(_: &Facts, lines: &mut Lines) {
+    for (name, _) in MODULES {
+        let rest = "api=1,filters=0,usedby=[],using=[],options=[]";
+        lines.add(
+            "module",
+            format_args!("name={name},ver={MODULE_VERSION},{rest}"),
+        );
     }
 }
 
@@ -616,18 +627,13 @@ mod tests {
     fn sections_are_parted_by_an_empty_line_and_lines_end_in_cr_lf() {
         let text = render(
             &facts(),
-            &[
-                "modules".into(),
-                "cluster".into(),
-                "keyspace".into(),
-                "redynamo".into(),
-            ],
+            &["cluster".into(), "keyspace".into(), "redynamo".into()],
         );
         let keyspace =
             "# Keyspace\r\ndb3:keys=7,expires=2,avg_ttl=50\r\n\r\n# Redynamo\r\npartitions:256\r\n";
         assert_eq!(
             text,
-            format!("# Modules\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n{keyspace}")
+            format!("# Cluster\r\ncluster_enabled:0\r\n\r\n{keyspace}")
         );
     }
 

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::info::ratio;
-use crate::base::id::Db;
+use crate::causality::Cell;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::facts::MemoryFacts;
@@ -11,7 +11,8 @@ use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::help;
-use crate::model::{RowKey, View};
+use crate::model::look::PAGE;
+use crate::model::{Look, ReadText, RowKey, View};
 use crate::resp::Reply;
 
 /// The subcommands.
@@ -58,7 +59,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
         .arity(2)
 }
 
-/// The bytes of the key's row as it is stored: every sibling counts.
+/// The bytes of the key's rows as they are stored: every sibling counts.
 fn usage(call: &Call, view: &mut View) -> Answer {
     let mut options = call.cursor(3);
     while !options.rest().is_empty() {
@@ -75,14 +76,29 @@ fn usage(call: &Call, view: &mut View) -> Answer {
     ))
 }
 
-/// Bytes of a key's head row as it is stored, and of its pages.
+/// Bytes of a key's rows and pages. Those of a large collection are estimated from its first rows.
 pub(super) fn stored_bytes(key: &Bytes, view: &mut View) -> Result<usize, CommandError> {
+    let head = view.head_row(key);
+    let mut bytes = row_bytes(&head, &*view.cell(key)?);
+    for held in view.holds(key)?.parts {
+        let tag = held.kind.tag();
+        let (from, to) = (
+            RowKey::element(&head, tag, b""),
+            RowKey::after_tag(&head, tag),
+        );
+        let (rows, _) = view.source().range(&from, &to, PAGE)?;
+        let sampled: usize = rows.iter().map(|(row, cell)| row_bytes(row, cell)).sum();
+        bytes =
+            bytes.saturating_add(sampled.saturating_mul(held.count as usize) / rows.len().max(1));
+    }
+    Ok(bytes)
+}
+
+fn row_bytes(row: &[u8], cell: &Cell) -> usize {
     let mut stored = BytesMut::new();
-    let cell = view.cell(key)?;
     cell.put(&mut stored);
     let paged = cell.texts().filter(|text| text.large().is_some());
-    let paged: usize = paged.map(|text| text.len()).sum();
-    Ok((stored.len() + paged).saturating_add(RowKey::head(Db(0), key).len()))
+    row.len() + stored.len() + paged.map(|text| text.len()).sum::<usize>()
 }
 
 fn purge(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -192,7 +208,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::base::id::{ActorId, ClusterId};
+    use crate::base::id::{ActorId, ClusterId, Db};
     use crate::causality::context::{ContextKey, Sealer};
     use crate::causality::hlc::Stamp;
     use crate::causality::{Cell, Clock, Dot, Moment, Payload, Value, Version};

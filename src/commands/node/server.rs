@@ -11,6 +11,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
+use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ReplyMode, Session};
 use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
 use crate::resp::Reply;
@@ -59,7 +60,7 @@ pub static TABLE: &[Spec] = &[
         .doc("Draws a ring and tells the version.", "5.0.0", "")
         .flags(Flags::READONLY.and(Flags::FAST)),
     container("MEMORY", "A container for commands about memory.", "4.0.0", memory::TABLE),
-    container("MODULE", "A container for commands about modules, of which there are none.", "4.0.0", MODULE),
+    container("MODULE", "A container for commands about modules.", "4.0.0", MODULE),
     Spec::new("MONITOR", "", Group::Server, Handler::Session(monitor))
         .doc("Shows every command that any node is asked, as it comes.", "1.0.0", "")
         .flags(ADMINS.and(ANYTIME)),
@@ -122,7 +123,7 @@ static MODULE: &[Spec] = &[
         .of("MODULE")
         .arity(2)
         .doc(
-            "Lists modules: none.",
+            "Lists the built-in modules.",
             "4.0.0",
             "O(N) where N is the number of loaded modules.",
         )
@@ -170,7 +171,7 @@ const fn module_refused(
     node(name, syntax, module)
         .of("MODULE")
         .arity(arity)
-        .doc("Refused: there are no modules.", since, "O(1)")
+        .doc("Refused: modules cannot be loaded.", since, "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING))
 }
 
@@ -278,7 +279,14 @@ fn module(_: &Call, _: &Session, _: &dyn Host) -> Answer {
 }
 
 fn module_list(_: &Call, _: &Session, _: &dyn Host) -> Answer {
-    Ok(Reply::Array(Vec::new()))
+    Ok(Reply::array(MODULES.map(|(name, _)| {
+        Reply::map([
+            ("name", Reply::bulk_static(name)),
+            ("ver", Reply::Int(MODULE_VERSION)),
+            ("path", Reply::bulk_static("")),
+            ("args", Reply::Array(Vec::new())),
+        ])
+    })))
 }
 
 fn replica_of(call: &Call, _: &Session, _: &dyn Host) -> Answer {
@@ -322,7 +330,7 @@ mod tests {
         bench.host.facts.persistence.last_sync_s = 1_699_999_999;
         bench.check("LASTSAVE", ":1699999999\r\n");
         assert!(bench.run("LOLWUT VERSION 5").contains("Redis ver. 7.2.4"));
-        bench.check("MODULE LIST", "*0\r\n");
+        assert!(bench.run("MODULE LIST").contains("ReJSON"));
     }
 
     #[test]

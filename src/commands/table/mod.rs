@@ -12,8 +12,8 @@ use super::core::across::KeyByKey;
 use super::core::errors::{CommandError, miscounted, unknown_command, unknown_subcommand};
 use super::core::spec::{Across, Handler, Keys, Spec};
 use super::{
-    bitmap, generic, geo, hash, hyperloglog, list, node, scripting, set, stream, string,
-    transactions, zset,
+    bitmap, bloom, generic, geo, hash, hyperloglog, json, list, node, scripting, set, stream,
+    string, transactions, zset,
 };
 
 /// Every command, by family. A static, not a constant: a declaration has one address, by which statistics know it, and a
@@ -30,6 +30,8 @@ pub static FAMILIES: &[&[Spec]] = &[
     stream::TABLE,
     bitmap::TABLE,
     hyperloglog::TABLE,
+    json::TABLE,
+    bloom::TABLE,
     generic::TABLE,
     node::connection::TABLE,
     node::pubsub::TABLE,

@@ -262,6 +262,10 @@ impl RowSource for Draft<'_> {
         self.row_source.stream_block()
     }
 
+    fn allows_module_types(&self) -> bool {
+        self.row_source.allows_module_types()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.row_source.compact_limits()
     }

@@ -20,7 +20,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::hint::black_box;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -65,6 +65,7 @@ pub struct RowCache {
     /// How many entries of a stream go at a time, as it is set.
     stream_block: AtomicU64,
     compact_limits: RwLock<CompactLimits>,
+    allows_module_types: AtomicBool,
 }
 
 /// A shard of the cache, aligned to its own CPU cache lines.
@@ -128,6 +129,7 @@ impl RowCache {
             access_stats: AccessStats::default(),
             stream_block: AtomicU64::new(100),
             compact_limits: RwLock::default(),
+            allows_module_types: AtomicBool::new(true),
         }
     }
 
@@ -149,6 +151,16 @@ impl RowCache {
     /// See [`RowSource::stream_block`].
     pub fn stream_block(&self) -> u64 {
         self.stream_block.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether all members can store JSON documents and Bloom filters.
+    pub fn allow_module_types(&self, allowed: bool) {
+        self.allows_module_types.store(allowed, Ordering::Relaxed);
+    }
+
+    /// See [`RowSource::allows_module_types`].
+    pub fn allows_module_types(&self) -> bool {
+        self.allows_module_types.load(Ordering::Relaxed)
     }
 
     /// See [`RowSource::compact_limits`].
@@ -461,6 +473,10 @@ impl RowSource for RegionRows<'_> {
 
     fn stream_block(&self) -> u64 {
         self.cache.stream_block()
+    }
+
+    fn allows_module_types(&self) -> bool {
+        self.cache.allows_module_types()
     }
 
     fn compact_limits(&self) -> CompactLimits {

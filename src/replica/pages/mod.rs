@@ -300,6 +300,7 @@ pub(super) fn may_be_paged(row: &[u8]) -> bool {
         Kind::Hash.tag(),
         Kind::List.tag(),
         Kind::Stream.tag(),
+        Kind::Json.tag(),
     ];
     RowKey::split(row).is_some_and(|(tag, _)| holders.contains(&tag))
 }

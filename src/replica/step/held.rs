@@ -225,6 +225,10 @@ impl RowSource for HeldRegions<'_> {
         self.replica.row_cache.stream_block()
     }
 
+    fn allows_module_types(&self) -> bool {
+        self.replica.allows_module_types()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.replica.row_cache.compact_limits()
     }

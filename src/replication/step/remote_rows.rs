@@ -393,6 +393,10 @@ impl RowSource for RemoteRows {
         self.replica.stream_block()
     }
 
+    fn allows_module_types(&self) -> bool {
+        self.replica.allows_module_types()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.replica.compact_limits()
     }

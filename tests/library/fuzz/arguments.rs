@@ -15,6 +15,8 @@ const COMMANDS: u64 = 2_000;
 
 /// What costs as much memory and time as its argument says, as in Redis.
 const COSTLY: &[&str] = &[
+    "BF.RESERVE",
+    "BF.INSERT",
     "SETRANGE",
     "SETBIT",
     "BITFIELD",

@@ -12,7 +12,7 @@ mod arguments;
 mod engine;
 #[path = "../../../src/commands/harness.rs"]
 #[allow(dead_code)]
-mod harness;
+pub mod harness;
 mod received;
 #[path = "../../../src/commands/testing.rs"]
 #[allow(dead_code)]

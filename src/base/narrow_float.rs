@@ -1,0 +1,68 @@
+//! The floating-point formats in which Redis keeps JSON arrays of numbers.
+
+/// A format, under the name that Redis' errors give it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FloatFormat {
+    /// IEEE 754 half precision.
+    F16,
+    /// The upper half of a single-precision number.
+    BF16,
+    /// Single precision.
+    F32,
+    /// Double precision.
+    F64,
+}
+
+impl FloatFormat {
+    /// Rounds `value` to this format, and returns the shortest decimal that stands for the result. None if it overflows.
+    pub fn shortest(self, value: f64) -> Option<f64> {
+        let exact = self.round(value)?;
+        match self {
+            FloatFormat::F32 => (exact as f32).to_string().parse().ok(),
+            FloatFormat::F16 | FloatFormat::BF16 if exact.fract() != 0.0 => {
+                let magnitude = exact.abs().log10().floor() as i32;
+                let scales = (0..5).map(|decimals| 10f64.powi(decimals - magnitude));
+                let mut decimals = scales.map(|scale| (exact * scale).round() / scale);
+                decimals
+                    .find(|it| self.round(*it) == Some(exact))
+                    .or(Some(exact))
+            }
+            _ => Some(exact),
+        }
+    }
+
+    fn round(self, value: f64) -> Option<f64> {
+        let (fraction_bits, max_exponent) = match self {
+            FloatFormat::F16 => (10, 15),
+            FloatFormat::BF16 => (7, 127),
+            FloatFormat::F32 => (23, 127),
+            FloatFormat::F64 => return value.is_finite().then_some(value),
+        };
+        let exponent = (value.abs().to_bits() >> 52) as i32 - 1023;
+        let spacing = 2f64.powi(exponent.max(1 - max_exponent) - fraction_bits);
+        let rounded = (value / spacing).round_ties_even() * spacing;
+        (rounded.abs() < 2f64.powi(max_exponent + 1)).then_some(rounded)
+    }
+
+    /// The number with these bits.
+    pub fn decode(self, bits: u64) -> f64 {
+        match self {
+            FloatFormat::F16 => {
+                let fraction = (bits & 0x3ff) as f64;
+                let magnitude = match (bits >> 10) & 31 {
+                    0 => fraction * 2f64.powi(-24),
+                    31 => f64::NAN,
+                    exponent => (1024.0 + fraction) * 2f64.powi(exponent as i32 - 25),
+                };
+                if bits & 0x8000 == 0 {
+                    magnitude
+                } else {
+                    -magnitude
+                }
+            }
+            FloatFormat::BF16 => f32::from_bits((bits as u32) << 16).into(),
+            FloatFormat::F32 => f32::from_bits(bits as u32).into(),
+            FloatFormat::F64 => f64::from_bits(bits),
+        }
+    }
+}

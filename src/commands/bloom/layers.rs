@@ -1,0 +1,164 @@
+//! The rows of a Bloom filter, and how concurrent versions of them merge.
+//!
+//! ```text
+//! 0 layer          the layer's parameters, as a header of BF.SCANDUMP
+//! 0 layer 0        its number of items, a counter
+//! 1 layer number   a block of its bits; siblings are ORed, and an absent block is all zeros
+//! ```
+//!
+//! A layer is named by its place and its parameters. Two sides that create equal layers share them; layers that differ are
+//! both kept, and an item is looked for in all. So no merge causes a false negative.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, Bytes};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::headroom::HEADROOM;
+use crate::base::num::parse_u64;
+use crate::model::{Element, Fault, Visible};
+use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
+use crate::rdb::write::EncodedValue;
+
+/// An addition rewrites one block for each hash, so blocks are small. Part of the stored format.
+pub(super) const BLOCK_BYTES: usize = 256;
+
+/// The first byte in the names of blocks.
+pub(super) const BLOCKS: &[u8] = &[1];
+
+const ID_BYTES: usize = 16;
+
+pub(super) type Block = [u8; BLOCK_BYTES];
+
+#[derive(Clone)]
+pub(super) struct Layer {
+    /// Place, capacity and a hash of the parameters: of concurrent layers the largest sorts last, and takes new items.
+    id: [u8; ID_BYTES],
+    pub scaling: BloomScaling,
+    pub shape: BloomLayer,
+}
+
+impl Layer {
+    pub fn after(last: Option<&Layer>, scaling: BloomScaling, shape: BloomLayer) -> Option<Layer> {
+        let place = last.map_or(Some(0), |last| {
+            u16::from_be_bytes([last.id[0], last.id[1]]).checked_add(1)
+        })?;
+        let mut layer = Layer {
+            id: [0; ID_BYTES],
+            scaling,
+            shape,
+        };
+        let hash = xxh3_64(&layer.parameters());
+        let mut id = &mut layer.id[..];
+        id.put_u16(place);
+        id.put_uint(shape.capacity, 6);
+        id.put_u64(hash);
+        Some(layer)
+    }
+
+    pub fn parameters(&self) -> Bytes {
+        let layers = vec![BloomLayer {
+            items: 0,
+            ..self.shape
+        }];
+        BloomHeader {
+            scaling: self.scaling,
+            layers,
+        }
+        .encode()
+    }
+
+    pub fn name(&self) -> Vec<u8> {
+        [&[0], &self.id[..]].concat()
+    }
+
+    pub fn counter_name(&self) -> Vec<u8> {
+        [&[0], &self.id[..], &[0]].concat()
+    }
+
+    pub fn block_name(&self, number: usize) -> Vec<u8> {
+        [BLOCKS, &self.id[..], &(number as u32).to_be_bytes()].concat()
+    }
+}
+
+/// Takes the next of the rows that precede the blocks.
+pub(super) fn read_layer(layers: &mut Vec<Layer>, row: &Element, now: u64) -> Result<(), Fault> {
+    if let Some(Ok(id)) = row.name.get(1..).map(<[u8; ID_BYTES]>::try_from) {
+        let layer = BloomHeader::decode(&row.text(now)).and_then(|header| {
+            Some(Layer {
+                id,
+                scaling: header.scaling,
+                shape: *header.layers.first()?,
+            })
+        });
+        layers.push(layer.ok_or_else(|| Fault::Store("a damaged layer of a Bloom filter".into()))?);
+    } else if let Some(layer) = layers
+        .last_mut()
+        .filter(|layer| row.name == layer.counter_name())
+    {
+        layer.shape.items = parse_u64(&row.text(now)).unwrap_or(0);
+    }
+    Ok(())
+}
+
+pub(super) fn header_of(layers: &[Layer]) -> Option<BloomHeader> {
+    Some(BloomHeader {
+        scaling: layers.last()?.scaling,
+        layers: layers.iter().map(|layer| layer.shape).collect(),
+    })
+}
+
+/// ORs all siblings of a block into `bits`, which begin at block `first` of its layer.
+pub(super) fn read_block(row: &Element, now: u64, first: usize, bits: &mut [u8]) -> Option<()> {
+    let number = u32::from_be_bytes(*row.name.last_chunk()?) as usize;
+    let bits = bits.get_mut(number.checked_sub(first)? * BLOCK_BYTES..)?;
+    for (_, value) in Visible::of(row.cell.versions(), now)?.values() {
+        for (byte, more) in bits.iter_mut().zip(value.data.whole()) {
+            *byte |= more;
+        }
+    }
+    Some(())
+}
+
+/// Makes an RDB value of a filter's rows, which it takes in order.
+#[derive(Default)]
+pub(in crate::commands) struct BloomEncoder {
+    layers: Vec<Layer>,
+    arrays: BTreeMap<[u8; ID_BYTES], Vec<u8>>,
+    bytes: usize,
+}
+
+impl BloomEncoder {
+    pub fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
+        if let Some(name) = row.name.strip_prefix(BLOCKS) {
+            if let Some(array) = name
+                .first_chunk::<ID_BYTES>()
+                .and_then(|id| self.arrays.get_mut(id))
+            {
+                read_block(row, now, 0, array);
+            }
+            return Ok(());
+        }
+        read_layer(&mut self.layers, row, now)?;
+        if let Some(layer) = self.layers.get(self.arrays.len()) {
+            // A few rows can stand for gigabytes of zeros, which are then copied once.
+            let (mut array, bytes) = (Vec::new(), layer.shape.bytes as usize);
+            self.bytes += bytes;
+            HEADROOM.check(self.bytes + bytes)?;
+            array
+                .try_reserve_exact(bytes)
+                .map_err(|_| Fault::NoMemory)?;
+            array.resize(bytes, 0);
+            self.arrays.insert(layer.id, array);
+        }
+        Ok(())
+    }
+
+    /// None if the rows describe no layer.
+    pub fn finish(self) -> Option<EncodedValue> {
+        Some(EncodedValue::bloom(
+            &header_of(&self.layers)?,
+            self.arrays.into_values(),
+        ))
+    }
+}

@@ -1,0 +1,438 @@
+//! Bloom filters: the `BF.*` commands of Redis 8.
+
+mod layers;
+mod scalable;
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+pub(super) use self::layers::BloomEncoder;
+use self::scalable::{Filter, Insertion, NOT_FOUND};
+use super::core::call::Call;
+use super::core::errors::{Answer, BAD_FORMAT, CommandError, wrong_arity};
+use super::core::handling::Mark;
+use super::core::notify::{EventNames, Events};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::syntax::ArgumentKind;
+use crate::base::num::{parse_f64, parse_i64};
+use crate::model::{Draft, Fault, View};
+use crate::rdb::Item;
+use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
+use crate::resp::Reply;
+
+const SINCE: &str = "8.0.0";
+const BY_ITEM: &str = "O(K) for each item, K the number of hash functions";
+const BY_CHUNK: &str = "O(N), N the size of the chunk";
+const NUMBERS: &[(&str, ArgumentKind)] = &[
+    ("error-rate", ArgumentKind::Double),
+    ("capacity", ArgumentKind::Integer),
+    ("expansion", ArgumentKind::Integer),
+];
+
+/// The family's commands.
+pub static TABLE: &[Spec] = &[
+    write("BF.ADD", "key item", add)
+        .doc(
+            "Adds an item to a Bloom filter, which it creates if need be.",
+            SINCE,
+            BY_ITEM,
+        )
+        .arity(3),
+    read("BF.CARD", "key", card)
+        .doc(
+            "Returns the number of items in a Bloom filter.",
+            SINCE,
+            "O(1)",
+        )
+        .arity(2),
+    read("BF.DEBUG", "key", debug)
+        .doc("Describes each layer of a Bloom filter.", SINCE, "O(1)")
+        .arity(2),
+    read("BF.EXISTS", "key item", exists)
+        .doc(
+            "Says whether an item may be in a Bloom filter.",
+            SINCE,
+            BY_ITEM,
+        )
+        .arity(3),
+    read(
+        "BF.INFO",
+        "key [CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]",
+        info,
+    )
+    .doc("Describes a Bloom filter.", SINCE, "O(1)")
+    .arity(-2),
+    write("BF.INSERT", INSERT_SYNTAX, insert)
+        .doc(
+            "Adds items to a Bloom filter, with options for creating it.",
+            SINCE,
+            BY_ITEM,
+        )
+        .arity(-4),
+    write("BF.LOADCHUNK", "key cursor data", load_chunk)
+        .doc("Loads a chunk that BF.SCANDUMP returned.", SINCE, BY_CHUNK)
+        .arity(4),
+    write("BF.MADD", "key item [item ...]", add_many)
+        .doc(
+            "Adds items to a Bloom filter, which it creates if need be.",
+            SINCE,
+            BY_ITEM,
+        )
+        .arity(-3),
+    read("BF.MEXISTS", "key item [item ...]", exist_many)
+        .doc(
+            "Says of each item whether it may be in a Bloom filter.",
+            SINCE,
+            BY_ITEM,
+        )
+        .arity(-3),
+    write(
+        "BF.RESERVE",
+        "key error-rate capacity [EXPANSION expansion] [NONSCALING]",
+        reserve,
+    )
+    .doc("Creates an empty Bloom filter.", SINCE, "O(1)")
+    .arity(-4)
+    .flags(Flags::FAST),
+    read("BF.SCANDUMP", "key cursor", scan_dump)
+        .doc("Returns a Bloom filter chunk by chunk.", SINCE, BY_CHUNK)
+        .arity(3),
+];
+
+const INSERT_SYNTAX: &str = "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION expansion] [NOCREATE] [NONSCALING] \
+                             ITEMS item [item ...]";
+
+const fn read(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut View) -> Answer,
+) -> Spec {
+    Spec::new(name, syntax, Group::Bloom, Handler::Read(run))
+        .keys(Keys::FIRST)
+        .flags(Flags::FAST)
+}
+
+/// As in Redis, these have no events of their own.
+const fn write(
+    name: &'static str,
+    syntax: &'static str,
+    run: fn(&Call, &mut Draft) -> Answer,
+) -> Spec {
+    Spec::new(name, syntax, Group::Bloom, Handler::Write(run))
+        .keys(Keys::FIRST)
+        .flags(Flags::DENYOOM)
+        .access(&[&["RW", "access", "update"]])
+        .argument_kinds(NUMBERS)
+        .mark(Mark::MayAddNothing)
+        .events(Events::Computed(|_, _, _| EventNames::new()))
+}
+
+const CAPACITIES: RangeInclusive<i64> = 1..=1 << 30;
+const EXPANSIONS: RangeInclusive<i64> = 0..=32768;
+
+/// What a new filter is made with.
+#[derive(Clone, Copy)]
+struct Parameters {
+    error: f64,
+    capacity: i64,
+    expansion: i64,
+    is_fixed: bool,
+}
+
+const DEFAULTS: Parameters = Parameters {
+    error: 0.01,
+    capacity: 100,
+    expansion: 2,
+    is_fixed: false,
+};
+
+impl Parameters {
+    fn header(self) -> Result<BloomHeader, CommandError> {
+        let is_fixed = self.is_fixed || self.expansion == 0;
+        // Redis caps the rate. The halves of all layers add up to it.
+        let error = self.error.min(0.25) / if is_fixed { 1.0 } else { 2.0 };
+        let layer =
+            BloomLayer::new(self.capacity as u64, error).ok_or("ERR could not create filter")?;
+        Ok(BloomHeader {
+            scaling: BloomScaling::new(self.expansion as u32, is_fixed),
+            layers: vec![layer],
+        })
+    }
+}
+
+fn is_rate(error: &f64) -> bool {
+    *error > 0.0 && *error < 1.0
+}
+
+fn reserve(call: &Call, draft: &mut Draft) -> Answer {
+    if call.args.len() > 7 {
+        return Err(wrong_arity(call.spec.name));
+    }
+    let error = parse_f64(call.arg(2)).ok_or("ERR bad error rate")?;
+    if !is_rate(&error) {
+        return Err("ERR error rate must be in the range (0.000000, 1.000000)".into());
+    }
+    let capacity = parse_i64(call.arg(3)).ok_or("ERR bad capacity")?;
+    if !CAPACITIES.contains(&capacity) {
+        return Err("ERR capacity must be in the range [1, 1073741824]".into());
+    }
+    let find =
+        |word: &[u8]| (4..call.args.len()).find(|at| call.arg(*at).eq_ignore_ascii_case(word));
+    let (is_fixed, mut expansion) = (find(b"NONSCALING").is_some(), DEFAULTS.expansion);
+    if let Some(at) = find(b"EXPANSION") {
+        expansion = parse_i64(call.args.get(at + 1).ok_or("ERR no expansion")?)
+            .ok_or("ERR bad expansion")?;
+        if is_fixed && expansion != 0 {
+            return Err("Nonscaling filters cannot expand".into());
+        }
+        if !EXPANSIONS.contains(&expansion) {
+            return Err("ERR expansion must be in the range [0, 32768]".into());
+        }
+    }
+    let mut filter = Filter::open(draft, call.arg(1))?;
+    if filter.exists() {
+        return Err("ERR item exists".into());
+    }
+    filter.create(
+        &Parameters {
+            error,
+            capacity,
+            expansion,
+            is_fixed,
+        }
+        .header()?,
+    )?;
+    filter.save()?;
+    Ok(Reply::ok())
+}
+
+fn add(call: &Call, draft: &mut Draft) -> Answer {
+    let mut results = insert_all(draft, call.arg(1), call.cursor(2).rest(), Some(DEFAULTS))?;
+    results.pop().unwrap_or(Ok(Reply::Nil))
+}
+
+fn add_many(call: &Call, draft: &mut Draft) -> Answer {
+    insert_all(draft, call.arg(1), call.cursor(2).rest(), Some(DEFAULTS)).map(listed)
+}
+
+fn insert(call: &Call, draft: &mut Draft) -> Answer {
+    let (mut parameters, mut may_create, mut rest) = (DEFAULTS, true, call.cursor(2));
+    let mut next = || rest.next_arg().ok_or_else(|| wrong_arity(call.spec.name));
+    loop {
+        // Redis reads only the letters that tell the options apart, and its logs repeat what clients sent.
+        match next()?.to_ascii_uppercase()[..] {
+            [b'I', ..] => break,
+            [b'E', b'R', ..] => {
+                parameters.error = parse_f64(next()?).filter(is_rate).ok_or("Bad error rate")?
+            }
+            [b'E', ..] => {
+                parameters.expansion = parse_i64(next()?)
+                    .filter(|it| EXPANSIONS.contains(it))
+                    .ok_or("Bad expansion")?
+            }
+            [b'C', ..] => {
+                parameters.capacity = parse_i64(next()?)
+                    .filter(|it| CAPACITIES.contains(it))
+                    .ok_or("Bad capacity")?
+            }
+            [b'N', _, b'C', ..] => may_create = false,
+            [b'N', ..] => parameters.is_fixed = true,
+            _ => return Err("Unknown argument received".into()),
+        }
+    }
+    if rest.rest().is_empty() {
+        return Err(wrong_arity(call.spec.name));
+    }
+    insert_all(
+        draft,
+        call.arg(1),
+        rest.rest(),
+        may_create.then_some(parameters),
+    )
+    .map(listed)
+}
+
+fn insert_all(
+    draft: &mut Draft,
+    key: &[u8],
+    items: &[Bytes],
+    if_absent: Option<Parameters>,
+) -> Result<Vec<Answer>, CommandError> {
+    let mut filter = Filter::open(draft, key)?;
+    if !filter.exists() {
+        filter.create(&if_absent.ok_or(NOT_FOUND)?.header()?)?;
+    }
+    let mut results = Vec::new();
+    for item in items {
+        match filter.insert(item)? {
+            Insertion::Added => results.push(Ok(Reply::Bool(true))),
+            Insertion::Present => results.push(Ok(Reply::Bool(false))),
+            Insertion::CannotGrow => results.push(Err("ERR problem inserting into filter".into())),
+            Insertion::Full => {
+                results.push(Err("ERR non scaling filter is full".into()));
+                break;
+            }
+        }
+    }
+    filter.save()?;
+    Ok(results)
+}
+
+fn listed(results: Vec<Answer>) -> Reply {
+    Reply::array(
+        results
+            .into_iter()
+            .map(|result| result.unwrap_or_else(CommandError::into_reply)),
+    )
+}
+
+fn exists(call: &Call, view: &mut View) -> Answer {
+    Ok(look_up(call, view)?.pop().unwrap_or(Reply::Nil))
+}
+
+fn exist_many(call: &Call, view: &mut View) -> Answer {
+    Ok(Reply::Array(look_up(call, view)?))
+}
+
+fn look_up(call: &Call, view: &mut View) -> Result<Vec<Reply>, Fault> {
+    let items = call.cursor(2).rest();
+    let mut filter = match Filter::open(view, call.arg(1)) {
+        Err(Fault::WrongKind) => return Ok(vec![Reply::Bool(false); items.len()]),
+        opened => opened?,
+    };
+    items
+        .iter()
+        .map(|item| filter.contains(item).map(Reply::Bool))
+        .collect()
+}
+
+fn count(number: u64) -> Reply {
+    Reply::Int(number.try_into().unwrap_or(i64::MAX))
+}
+
+fn card(call: &Call, view: &mut View) -> Answer {
+    let header = Filter::open(view, call.arg(1))?.header();
+    Ok(count(
+        header.map_or(0, |header| header.total(|layer| layer.items)),
+    ))
+}
+
+fn info(call: &Call, view: &mut View) -> Answer {
+    // What Redis' structures add to the bits.
+    const FILTER_BYTES: u64 = 32;
+    const LAYER_BYTES: u64 = 64;
+    if call.args.len() > 3 {
+        return Err(wrong_arity(call.spec.name));
+    }
+    let header = Filter::open(view, call.arg(1))?.header().ok_or(NOT_FOUND)?;
+    let expansion = if header.scaling.is_fixed() {
+        Reply::Nil
+    } else {
+        count(header.scaling.expansion.into())
+    };
+    let mut figures = [
+        (
+            "CAPACITY",
+            "Capacity",
+            count(header.total(|layer| layer.capacity)),
+        ),
+        (
+            "SIZE",
+            "Size",
+            count(FILTER_BYTES + header.total(|layer| LAYER_BYTES + layer.bytes)),
+        ),
+        (
+            "FILTERS",
+            "Number of filters",
+            count(header.layers.len() as u64),
+        ),
+        (
+            "ITEMS",
+            "Number of items inserted",
+            count(header.total(|layer| layer.items)),
+        ),
+        ("EXPANSION", "Expansion rate", expansion),
+    ]
+    .into_iter();
+    let Some(wanted) = call.args.get(2) else {
+        return Ok(Reply::Map(
+            figures
+                .map(|(_, name, value)| (Reply::status(name), value))
+                .collect(),
+        ));
+    };
+    let found = figures.find(|(option, ..)| wanted.eq_ignore_ascii_case(option.as_bytes()));
+    let (_, name, value) = found.ok_or("Invalid information value")?;
+    Ok(Reply::by_protocol(
+        Reply::array([value.clone()]),
+        Reply::Map(vec![(Reply::status(name), value)]),
+    ))
+}
+
+fn debug(call: &Call, view: &mut View) -> Answer {
+    let header = Filter::open(view, call.arg(1))?.header().ok_or(NOT_FOUND)?;
+    let mut lines = vec![format!("size:{}", header.total(|layer| layer.items))];
+    for BloomLayer {
+        bytes,
+        hashes,
+        capacity,
+        items,
+        error,
+        ..
+    } in header.layers
+    {
+        let (bits, ratio) = (bytes * 8, six_digits(error));
+        lines.push(format!(
+            "bytes:{bytes} bits:{bits} hashes:{hashes} hashwidth:64 capacity:{capacity} size:{items} ratio:{ratio}"
+        ));
+    }
+    Ok(Reply::array(lines.into_iter().map(Reply::bulk)))
+}
+
+/// C's `%g`, for a rate.
+fn six_digits(rate: f64) -> String {
+    let rounded: f64 = format!("{rate:.5e}").parse().unwrap_or(rate);
+    match format!("{rounded:e}").split_once("e-") {
+        Some((digits, exponent)) if rounded < 1e-4 => format!("{digits}e-{exponent:0>2}"),
+        _ => rounded.to_string(),
+    }
+}
+
+fn scan_dump(call: &Call, view: &mut View) -> Answer {
+    let mut filter = Filter::open(view, call.arg(1))?;
+    let header = filter.header().ok_or(NOT_FOUND)?;
+    let next = match parse_i64(call.arg(2)).ok_or("Second argument must be numeric")? {
+        ..0 => None,
+        0 => Some((1, header.encode())),
+        cursor => filter
+            .chunk(cursor as u64 - 1)?
+            .map(|data| (cursor + data.len() as i64, data)),
+    };
+    let (cursor, data) = next.unwrap_or_default();
+    Ok(Reply::array([Reply::Int(cursor), Reply::Bulk(data)]))
+}
+
+fn load_chunk(call: &Call, draft: &mut Draft) -> Answer {
+    let cursor = parse_i64(call.arg(2)).ok_or("ERR Second argument must be numeric")?;
+    let mut filter = Filter::open(draft, call.arg(1))?;
+    filter.load(cursor.try_into().unwrap_or(0), call.arg(3))?;
+    filter.save()?;
+    Ok(Reply::ok())
+}
+
+/// Writes the items of a payload to an absent key.
+pub(super) fn restore_filter(
+    draft: &mut Draft,
+    key: &[u8],
+    items: impl Iterator<Item = Result<Item, CommandError>>,
+) -> Result<(), CommandError> {
+    let mut filter = Filter::open(draft, key)?;
+    for item in items {
+        let Item::Chunk { cursor, data } = item? else {
+            return Err(BAD_FORMAT.into());
+        };
+        filter.load(cursor, &data)?;
+    }
+    filter.save()
+}

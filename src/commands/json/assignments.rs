@@ -1,0 +1,296 @@
+//! The commands that set, merge and delete values of any type.
+
+use std::collections::BTreeSet;
+
+use super::conventions::{NO_KEY, count, json, option_value, path_at, utf8};
+use super::document::{Node, Result};
+use super::editor::{Editor, TOO_DEEP, fits_at};
+use super::json_value::{Json, ParseError};
+use super::jsonpath::{Path, Selector};
+use crate::base::narrow_float::FloatFormat;
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, BAD_FORMAT, SYNTAX, wrong_arity};
+use crate::model::Draft;
+use crate::rdb::Item;
+use crate::resp::Reply;
+
+const NOT_AT_ROOT: &str = "ERR new objects must be created at the root";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum When {
+    Always,
+    Absent,
+    Present,
+}
+
+/// Where a path lets a value be written.
+enum Target {
+    Nowhere,
+    Invalid(&'static str),
+    Existing(Vec<Node>),
+    NewMember(Node, String),
+}
+
+fn target(editor: &mut Editor, path: Path, when: When) -> Result<Target> {
+    let mut selectors = path.parse()?;
+    let nodes = editor.document.follow(&selectors)?;
+    if when != When::Absent && !nodes.is_empty() {
+        return Ok(Target::Existing(nodes));
+    }
+    if when == When::Present {
+        return Ok(Target::Nowhere);
+    }
+    let is_single = |selector: &Selector| match selector {
+        Selector::Members(names) => names.len() == 1,
+        Selector::Indexes(indexes) => indexes.len() == 1,
+        _ => false,
+    };
+    if !selectors.iter().all(is_single) {
+        return Ok(Target::Invalid("Err wrong static path"));
+    }
+    Ok(match selectors.pop() {
+        _ if !nodes.is_empty() => Target::Nowhere,
+        Some(Selector::Members(mut names)) => {
+            let object = editor
+                .document
+                .follow(&selectors)?
+                .pop()
+                .filter(|node| node.shallow().is_object());
+            object
+                .zip(names.pop())
+                .map_or(Target::Nowhere, |(object, name)| {
+                    Target::NewMember(object, name)
+                })
+        }
+        _ => Target::Invalid("ERR array index out of range"),
+    })
+}
+
+/// Each node once, and none that lies within another.
+fn outermost(mut nodes: Vec<Node>) -> Vec<Node> {
+    let mut all = BTreeSet::new();
+    nodes.retain(|node| all.insert(node.address.clone()));
+    nodes.retain(|node| !node.ancestors().any(|above| all.contains(&above.address)));
+    nodes
+}
+
+/// Says whether anything was written. As in Redis, a place that is too deep is left out without an error.
+fn assign(editor: &mut Editor, target: Target, value: &Json) -> Result<bool> {
+    match target {
+        Target::Invalid(error) => Err(error.into()),
+        Target::Existing(nodes) => {
+            let mut is_written = false;
+            for node in outermost(nodes)
+                .iter()
+                .filter(|node| fits_at(node.address.depth(), value))
+            {
+                editor.replace(node, value)?;
+                is_written = true;
+            }
+            Ok(is_written)
+        }
+        Target::NewMember(object, name) if fits_at(object.address.depth() + 1, value) => {
+            editor.add_member(&object, &name, value).map(|()| true)
+        }
+        Target::NewMember(..) | Target::Nowhere => Ok(false),
+    }
+}
+
+fn create(draft: &mut Draft, key: &[u8], path: Path, value: &Json) -> Answer {
+    if !path.is_root() {
+        return Err(NOT_AT_ROOT.into());
+    }
+    Editor::create(draft, key, value).map(|()| Reply::ok())
+}
+
+fn ok_if(is_written: bool) -> Reply {
+    if is_written { Reply::ok() } else { Reply::Nil }
+}
+
+/// Takes `FORMAT` and one of its two names for JSON text.
+fn skip_format(call: &Call, options: &mut Cursor) -> Result<()> {
+    if !options.take("FORMAT") {
+        return Err(SYNTAX.into());
+    }
+    match option_value(call, options)? {
+        "JSON" | "STRING" => Ok(()),
+        _ => Err("ERR wrong format".into()),
+    }
+}
+
+pub(super) fn set(call: &Call, draft: &mut Draft) -> Answer {
+    let (key, path, text) = (call.arg(1), path_at(call, 2)?, utf8(call.arg(3))?);
+    let (mut when, mut floats, mut options) = (When::Always, None, call.cursor(4));
+    while !options.rest().is_empty() {
+        if when == When::Always && options.take("NX") {
+            when = When::Absent;
+        } else if when == When::Always && options.take("XX") {
+            when = When::Present;
+        } else if options.take("FPHA") {
+            floats = Some(
+                match &option_value(call, &mut options)?.to_ascii_uppercase()[..] {
+                    "BF16" => FloatFormat::BF16,
+                    "FP16" => FloatFormat::F16,
+                    "FP32" => FloatFormat::F32,
+                    "FP64" => FloatFormat::F64,
+                    _ => return Err("ERR invalid FPHA type".into()),
+                },
+            );
+        } else {
+            skip_format(call, &mut options)?;
+        }
+    }
+    if let Some(mut editor) = Editor::open(draft, key)? {
+        let value = Json::parse(text, floats)?;
+        let target = target(&mut editor, path, when)?;
+        return assign(&mut editor, target, &value).map(ok_if);
+    }
+    let value = Json::parse(text, floats)?;
+    if when == When::Present {
+        Ok(Reply::Nil)
+    } else {
+        create(draft, key, path, &value)
+    }
+}
+
+/// As in Redis, each path is checked against the document as it was before the command.
+pub(super) fn mset(call: &Call, draft: &mut Draft) -> Answer {
+    let mut writes = Vec::new();
+    for [key, path, text] in call.cursor(1).rest().as_chunks::<3>().0 {
+        let path = Path(utf8(path)?);
+        let has_target = match Editor::open(draft, key)? {
+            _ if path.is_root() => true,
+            None => return Err(NOT_AT_ROOT.into()),
+            Some(mut editor) => match target(&mut editor, path, When::Always)? {
+                Target::Invalid(error) => return Err(error.into()),
+                target => !matches!(target, Target::Nowhere),
+            },
+        };
+        let value = json(text)?;
+        writes.extend(has_target.then_some((key, path, value)));
+    }
+    for (key, path, value) in writes {
+        if let Some(mut editor) = Editor::open(draft, key)? {
+            let target = target(&mut editor, path, When::Always)?;
+            if !matches!(target, Target::Invalid(_)) {
+                assign(&mut editor, target, &value)?;
+            }
+        } else {
+            create(draft, key, path, &value)?;
+        }
+    }
+    Ok(Reply::ok())
+}
+
+pub(super) fn merge(call: &Call, draft: &mut Draft) -> Answer {
+    let (key, path, mut options) = (call.arg(1), path_at(call, 2)?, call.cursor(4));
+    while !options.rest().is_empty() {
+        skip_format(call, &mut options)?;
+    }
+    let Some(mut editor) = Editor::open(draft, key)? else {
+        return create(draft, key, path, &json(call.arg(3))?);
+    };
+    let patch = json(call.arg(3))?;
+    let nodes = match target(&mut editor, path, When::Always)? {
+        Target::Existing(nodes) => nodes,
+        Target::NewMember(object, _) if !fits_at(object.address.depth() + 1, &patch) => {
+            return Err(TOO_DEEP.into());
+        }
+        target => return assign(&mut editor, target, &patch).map(ok_if),
+    };
+    let mut is_written = false;
+    for node in nodes
+        .iter()
+        .filter(|node| fits_at(node.address.depth(), &patch))
+    {
+        if let Some(node) = editor.document.current(node)? {
+            apply_patch(&mut editor, &node, &patch)?;
+            is_written = true;
+        }
+    }
+    Ok(ok_if(is_written))
+}
+
+/// RFC 7396. Members that the patch does not name are not written.
+fn apply_patch(editor: &mut Editor, node: &Node, patch: &Json) -> Result<()> {
+    let (Json::Object(_), Json::Object(members)) = (node.shallow(), patch) else {
+        return editor.replace(node, &without_nulls(patch));
+    };
+    editor.renew(node)?;
+    for (name, patch) in members.iter() {
+        match (editor.document.member(node, name)?, patch) {
+            (None, Json::Null) => {}
+            (Some(member), Json::Null) => editor.remove(&member)?,
+            (None, _) => editor.add_member(node, name, &without_nulls(patch))?,
+            (Some(member), _) => apply_patch(editor, &member, patch)?,
+        }
+    }
+    Ok(())
+}
+
+fn without_nulls(patch: &Json) -> Json {
+    let Json::Object(members) = patch else {
+        return patch.clone();
+    };
+    let kept = members.iter().filter(|(_, value)| **value != Json::Null);
+    Json::Object(Box::new(
+        kept.map(|(name, value)| (name.clone(), without_nulls(value)))
+            .collect(),
+    ))
+}
+
+/// As in Redis, the key goes with the last member or element of the root.
+pub(super) fn del(call: &Call, draft: &mut Draft) -> Answer {
+    let (key, path) = (call.arg(1), path_at(call, 2)?);
+    let Some(mut editor) = Editor::open(draft, key)? else {
+        return Ok(Reply::Int(0));
+    };
+    let nodes = outermost(editor.document.select(path)?);
+    let (root, on_top) = (
+        editor.document.root()?,
+        nodes
+            .iter()
+            .filter(|node| node.address.depth() == 1)
+            .count(),
+    );
+    if path.is_root() || (on_top > 0 && editor.document.length(&root)? == on_top as u64) {
+        editor.document.look.remove(key)?;
+    } else {
+        nodes.iter().try_for_each(|node| editor.remove(node))?;
+    }
+    Ok(count(nodes.len()))
+}
+
+pub(super) fn clear(call: &Call, draft: &mut Draft) -> Answer {
+    if call.args.len() > 3 {
+        return Err(wrong_arity(call.spec.name));
+    }
+    let mut editor = Editor::open(draft, call.arg(1))?.ok_or(NO_KEY)?;
+    let mut cleared = 0;
+    for node in outermost(editor.document.select(path_at(call, 2)?)?) {
+        if node.shallow().is_container() && editor.document.length(&node)? > 0 {
+            editor.replace(&node, node.shallow())?;
+            cleared += 1;
+        } else if node.shallow().as_f64().is_some_and(|number| number != 0.0) {
+            editor.replace(&node, &Json::Int(0))?;
+            cleared += 1;
+        }
+    }
+    Ok(Reply::Int(cleared))
+}
+
+/// Writes the item of a payload to an absent key.
+pub(in crate::commands) fn restore_document(
+    draft: &mut Draft,
+    key: &[u8],
+    item: Option<Item>,
+) -> Result<()> {
+    let Some(Item::Document(text)) = item else {
+        return Err(BAD_FORMAT.into());
+    };
+    match Json::parse(str::from_utf8(&text).map_err(|_| BAD_FORMAT)?, None) {
+        Ok(value) => Editor::create(draft, key, &value),
+        Err(ParseError::Syntax(_)) => Err(BAD_FORMAT.into()),
+        Err(ParseError::Limit(error)) => Err(error),
+    }
+}

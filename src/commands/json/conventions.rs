@@ -1,0 +1,118 @@
+//! What the JSON commands share: how they read arguments, and the forms of their replies and errors.
+
+use super::document::Result;
+use super::json_value::{Json, ParseError, Spacing};
+use super::jsonpath::Path;
+use crate::base::num::parse_i64;
+use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
+use crate::resp::Reply;
+
+pub(super) const NO_KEY: &str = "ERR could not perform this operation on a key that doesn't exist";
+pub(super) const NO_PATH: &str = "ERR Path does not exist";
+pub(super) const NO_ARRAY: &str = "ERR Path does not exist or not an array";
+pub(super) const NO_OBJECT: &str = "ERR Path does not exist or not an object";
+
+pub(super) fn expected(name: &str) -> CommandError {
+    format!("WRONGTYPE wrong type of path value - expected {name}").into()
+}
+
+pub(super) fn utf8(arg: &[u8]) -> Result<&str> {
+    Ok(str::from_utf8(arg).map_err(|_| "Couldn't parse as UTF-8 string")?)
+}
+
+pub(super) fn integer(arg: &[u8]) -> Result<i64> {
+    Ok(parse_i64(arg).ok_or("Couldn't parse as integer")?)
+}
+
+/// The legacy path of the root, if the argument is left out.
+pub(super) fn path_at<'a>(call: &Call<'a>, at: usize) -> Result<Path<'a>> {
+    call.args.get(at).map_or(Ok("."), |arg| utf8(arg)).map(Path)
+}
+
+pub(super) fn option_value<'a>(call: &Call, options: &mut Cursor<'a>) -> Result<&'a str> {
+    utf8(
+        options
+            .next_arg()
+            .ok_or_else(|| wrong_arity(call.spec.name))?,
+    )
+}
+
+/// A value to be stored.
+pub(super) fn json(arg: &[u8]) -> Result<Json> {
+    Ok(Json::parse(utf8(arg)?, None)?)
+}
+
+/// A value to calculate or compare with. Here Redis gives a syntax error a code.
+pub(super) fn operand(arg: &[u8]) -> Result<Json> {
+    Json::parse(utf8(arg)?, None).map_err(|error| match error {
+        ParseError::Syntax(error) => format!("ERR {error}").into(),
+        ParseError::Limit(error) => error,
+    })
+}
+
+pub(super) fn count(number: impl TryInto<i64>) -> Reply {
+    Reply::Int(number.try_into().unwrap_or(i64::MAX))
+}
+
+/// The reply to a JSONPath: nil for each value of another type than the command is for.
+pub(super) fn listed(results: Vec<Option<Reply>>) -> Reply {
+    Reply::array(
+        results
+            .into_iter()
+            .map(|result| result.unwrap_or(Reply::Nil)),
+    )
+}
+
+/// The option `FORMAT`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplyFormat {
+    Text,
+    /// Strings and containers as JSON text, other values in the types of RESP3.
+    Scalars,
+    Expanded,
+}
+
+impl ReplyFormat {
+    /// `text` is what the command calls its default.
+    pub fn named(name: &str, text: &str) -> Result<ReplyFormat> {
+        match name {
+            "EXPAND" => Ok(ReplyFormat::Expanded),
+            "EXPAND1" => Ok(ReplyFormat::Scalars),
+            _ if name == text => Ok(ReplyFormat::Text),
+            _ => Err("ERR wrong reply format".into()),
+        }
+    }
+
+    pub fn reply(self, value: Json, spacing: &Spacing) -> Answer {
+        let is_text = match self {
+            ReplyFormat::Text => true,
+            ReplyFormat::Scalars => value.is_container() || matches!(value, Json::String(_)),
+            ReplyFormat::Expanded => false,
+        };
+        if is_text {
+            value.spaced(spacing).map(Reply::bulk)
+        } else {
+            Ok(expanded(value))
+        }
+    }
+}
+
+/// A value in the types of RESP3.
+pub(super) fn expanded(value: Json) -> Reply {
+    match value {
+        Json::Null => Reply::Nil,
+        Json::Bool(truth) => Reply::Bool(truth),
+        Json::Int(number) => Reply::Int(number),
+        Json::Unsigned(number) => Reply::Double(number as f64),
+        Json::Float(number) => Reply::Double(number),
+        Json::String(text) => Reply::bulk(text),
+        Json::Array(items) => Reply::array(items.into_iter().map(expanded)),
+        Json::Object(members) => Reply::Map(
+            members
+                .into_iter()
+                .map(|(name, item)| (Reply::bulk(name), expanded(item)))
+                .collect(),
+        ),
+    }
+}

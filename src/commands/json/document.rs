@@ -1,0 +1,270 @@
+//! Reading a stored document, only as far as a command needs it.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use super::json_value::Json;
+use super::stored_form::{Address, JsonRows, Record};
+use crate::base::headroom::{Growth, HEADROOM};
+use crate::base::kind::Kind;
+use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
+use crate::commands::core::errors::CommandError;
+use crate::model::look::{NEAR, Span};
+use crate::model::{Element, Fault, HeldKind, Look};
+
+pub(super) type Result<T> = std::result::Result<T, CommandError>;
+
+/// A value of a document, with the way to it.
+pub(super) struct Located {
+    pub address: Address,
+    pub record: Record,
+    pub parent: Option<Node>,
+}
+
+pub(super) type Node = Rc<Located>;
+
+impl Located {
+    /// Its value, without the children of a container.
+    pub fn shallow(&self) -> &Json {
+        &self.record.value
+    }
+
+    /// Nearest first.
+    pub fn ancestors(&self) -> impl Iterator<Item = &Node> {
+        std::iter::successors(self.parent.as_ref(), |node| node.parent.as_ref())
+    }
+
+    fn children(&self) -> Range<Address> {
+        self.address.children(self.shallow())
+    }
+}
+
+fn child_of(parent: &Node, (address, record): (Address, Record)) -> Node {
+    Rc::new(Located {
+        address,
+        record,
+        parent: Some(parent.clone()),
+    })
+}
+
+fn span(range: &Range<Address>) -> Span<'_> {
+    Span {
+        from: &range.start.0,
+        to: Some(&range.end.0),
+    }
+}
+
+/// Bounds the work of a command: each `..` or `[0,0]` of a short path multiplies it.
+pub(super) struct Effort {
+    left: u64,
+    pub growth: Growth,
+}
+
+impl Effort {
+    /// Counts a step that handles so many bytes.
+    pub fn spend(&mut self, bytes: usize) -> Result<()> {
+        let left = self.left.checked_sub(1 + bytes as u64 / 1024);
+        self.left = left.ok_or("ERR the path visits too many values")?;
+        Ok(self.growth.measure()?)
+    }
+
+    fn read(&mut self, row: Element, now: u64) -> Result<(Address, Record)> {
+        self.spend(row.name.len() + row.cell.texts().map(|text| text.len()).sum::<usize>())?;
+        let record = Record::of(&row, now)?;
+        Ok((Address(row.name), record))
+    }
+}
+
+/// A document for the length of one command.
+pub(super) struct Document<'a, L> {
+    pub look: &'a mut L,
+    pub key: &'a [u8],
+    pub effort: Effort,
+    held: HeldKind,
+}
+
+impl<'a, L: Look> Document<'a, L> {
+    /// None if the key is absent.
+    pub fn open(look: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
+        match look.open(key, Kind::Json) {
+            Err(Fault::WrongKind) => Err("Existing key has wrong Redis type".into()),
+            held => Ok(held?.map(|held| Document::new(look, key, held))),
+        }
+    }
+
+    pub fn new(look: &'a mut L, key: &'a [u8], held: HeldKind) -> Self {
+        let effort = Effort {
+            left: held.count.saturating_mul(64).saturating_add(1 << 21),
+            growth: HEADROOM.growth(),
+        };
+        Document {
+            look,
+            key,
+            effort,
+            held,
+        }
+    }
+
+    pub fn root(&mut self) -> Result<Node> {
+        let address = Address::root();
+        let record = self.record(&address)?.unwrap_or_else(Record::missing_root);
+        Ok(Rc::new(Located {
+            address,
+            record,
+            parent: None,
+        }))
+    }
+
+    /// What is in the place of a node after the command's own changes.
+    pub fn current(&mut self, node: &Node) -> Result<Option<Node>> {
+        match &node.parent {
+            Some(parent) => self.child(parent, node.address.clone()),
+            None => self.root().map(Some),
+        }
+    }
+
+    pub fn member(&mut self, object: &Node, name: &str) -> Result<Option<Node>> {
+        self.effort.spend(name.len())?;
+        if !object.shallow().is_object() {
+            return Ok(None);
+        }
+        self.child(object, object.address.member(name))
+    }
+
+    /// In the order in which they are shown.
+    pub fn children(&mut self, node: &Node) -> Result<Vec<Node>> {
+        if !node.shallow().is_container() {
+            return Ok(Vec::new());
+        }
+        let mut rows = self.rows(&node.children())?;
+        rows.sort_by_key(|(_, record)| record.ordinal);
+        Ok(rows.into_iter().map(|row| child_of(node, row)).collect())
+    }
+
+    /// The number of a container's children.
+    pub fn length(&mut self, node: &Node) -> Result<u64> {
+        let range = node.children();
+        Ok(match self.few(&range)? {
+            Some(rows) => rows.len() as u64,
+            None => self
+                .look
+                .count_in(self.key, self.held, Kind::Json.tag(), span(&range))?,
+        })
+    }
+
+    /// Those elements with these indexes that an array has.
+    pub fn elements(&mut self, array: &Node, indexes: Range<u64>) -> Result<Vec<Node>> {
+        if indexes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (range, now) = (array.children(), self.look.now());
+        let rows = if let Some(rows) = self.few(&range)? {
+            let wanted = rows
+                .into_iter()
+                .take(indexes.end as usize)
+                .skip(indexes.start as usize);
+            wanted
+                .map(|row| self.effort.read(row, now))
+                .collect::<Result<_>>()?
+        } else {
+            // The command may have changed the number of rows.
+            let held = self.look.open(self.key, Kind::Json)?.unwrap_or(self.held);
+            let first = self
+                .look
+                .rank(self.key, held, Kind::Json.tag(), &range.start.0)?;
+            let mut bound = |index: u64| -> Result<Address> {
+                let name = self.look.at_rank(
+                    self.key,
+                    held,
+                    Kind::Json.tag(),
+                    first.saturating_add(index),
+                )?;
+                Ok(name
+                    .map(Address)
+                    .filter(|it| *it < range.end)
+                    .unwrap_or_else(|| range.end.clone()))
+            };
+            let wanted = bound(indexes.start)?..bound(indexes.end)?;
+            self.rows(&wanted)?
+        };
+        Ok(rows.into_iter().map(|row| child_of(array, row)).collect())
+    }
+
+    pub fn element(&mut self, array: &Node, index: u64) -> Result<Option<Node>> {
+        Ok(self.elements(array, index..index + 1)?.pop())
+    }
+
+    /// A node's value with all that it contains.
+    pub fn value(&mut self, node: &Node) -> Result<Json> {
+        let mut rows = JsonRows(self.descendants(node)?.into_iter().collect());
+        Ok(rows.assemble(&node.address, node.shallow().clone()))
+    }
+
+    pub fn values(&mut self, nodes: &[Node]) -> Result<Vec<Json>> {
+        nodes.iter().map(|node| self.value(node)).collect()
+    }
+
+    /// The rows below a node, hidden ones too.
+    pub fn descendants(&mut self, node: &Node) -> Result<Vec<(Address, Record)>> {
+        self.rows_below(&node.address, usize::from(node.record.may_have_children))
+    }
+
+    /// Reads at least so many `levels`, and more while they have containers.
+    pub fn rows_below(
+        &mut self,
+        address: &Address,
+        levels: usize,
+    ) -> Result<Vec<(Address, Record)>> {
+        let (mut all, mut goes_on) = (Vec::new(), false);
+        for level in 1..=MAX_JSON_DEPTH {
+            if level > levels && !goes_on {
+                break;
+            }
+            let rows = self.rows(&address.descendants(level))?;
+            goes_on = rows.iter().any(|(_, record)| record.may_have_children);
+            all.extend(rows);
+        }
+        Ok(all)
+    }
+
+    /// Whether the store takes this name, and the bounds of the ranges below it.
+    pub fn fits(&self, address: &Address) -> bool {
+        const OVERHEAD: usize = 16;
+        self.key.len() + address.0.len() + OVERHEAD <= MAX_ROW_KEY_BYTES
+    }
+
+    fn child(&mut self, parent: &Node, address: Address) -> Result<Option<Node>> {
+        Ok(self
+            .record(&address)?
+            .map(|record| child_of(parent, (address, record))))
+    }
+
+    fn record(&mut self, address: &Address) -> Result<Option<Record>> {
+        if !self.fits(address) {
+            return Ok(None);
+        }
+        let Some(row) = self.look.element(self.key, self.held, &address.0)? else {
+            return Ok(None);
+        };
+        Ok(Some(self.effort.read(row, self.look.now())?.1))
+    }
+
+    fn rows(&mut self, range: &Range<Address>) -> Result<Vec<(Address, Record)>> {
+        let (mut rows, now) = (Vec::new(), self.look.now());
+        if !range.is_empty() {
+            self.look.each_in(self.key, self.held, span(range), |row| {
+                self.effort.read(row, now).map(|row| rows.push(row))
+            })?;
+        }
+        Ok(rows)
+    }
+
+    /// All rows of a range, if they are so few that an index of ranks would not pay.
+    fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
+        self.effort.spend(range.start.0.len())?;
+        let (rows, next) = self
+            .look
+            .page(self.key, self.held, span(range), NEAR as usize)?;
+        Ok(next.is_none().then_some(rows))
+    }
+}

@@ -1,0 +1,209 @@
+//! Changing a stored document.
+//!
+//! A write also renews the rows of the containers above it, a few bytes each. Otherwise a concurrent removal of one of them
+//! would hide the write, against promise 3 (no lost writes). A removal renews nothing.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::document::{Document, Node, Result};
+use super::json_value::{Json, TOO_LARGE};
+use super::stored_form::{Address, encode};
+use crate::base::kind::Kind;
+use crate::base::limits::{MAX_JSON_DEPTH, MAX_JSON_VALUES, MAX_STRING_BYTES};
+use crate::causality::expiry::Deadline;
+use crate::causality::position::Position;
+use crate::commands::core::modules::check_members;
+use crate::model::{Draft, Fault, HeldKind, Ttl};
+
+pub(super) const TOO_DEEP: &str = "ERR recursion limit exceeded";
+
+/// What a row counts beside its name and value. All rows of a command must fit one message between nodes.
+const ROW_BYTES: usize = MAX_STRING_BYTES / MAX_JSON_VALUES;
+
+/// Whether a value may be written at this depth.
+pub(super) fn fits_at(depth: usize, value: &Json) -> bool {
+    depth + value.depth() <= MAX_JSON_DEPTH
+}
+
+pub(super) struct Editor<'a, 'd> {
+    pub document: Document<'a, Draft<'d>>,
+    renewed: BTreeSet<Address>,
+    room: usize,
+}
+
+impl<'a, 'd> Editor<'a, 'd> {
+    /// None if the key is absent.
+    pub fn open(draft: &'a mut Draft<'d>, key: &'a [u8]) -> Result<Option<Self>> {
+        Document::open(draft, key)?.map(Editor::new).transpose()
+    }
+
+    /// Writes a document to an absent key.
+    pub fn create(draft: &'a mut Draft<'d>, key: &'a [u8], value: &Json) -> Result<()> {
+        draft.begin(key, Kind::Json)?;
+        let held = HeldKind {
+            kind: Kind::Json,
+            count: 0,
+            hidden_until: None,
+        };
+        Editor::new(Document::new(draft, key, held))?.write(Address::root(), 0, value, 0)
+    }
+
+    fn new(document: Document<'a, Draft<'d>>) -> Result<Self> {
+        check_members(document.look)?;
+        Ok(Editor {
+            document,
+            renewed: BTreeSet::new(),
+            room: MAX_STRING_BYTES,
+        })
+    }
+
+    pub fn replace(&mut self, node: &Node, value: &Json) -> Result<()> {
+        if let Some(parent) = &node.parent {
+            self.renew(parent)?;
+        }
+        let levels = value.depth().max(node.record.may_have_children.into());
+        self.write(node.address.clone(), node.record.ordinal, value, levels)
+    }
+
+    /// Appends a member that the object does not have.
+    pub fn add_member(&mut self, object: &Node, name: &str, value: &Json) -> Result<()> {
+        let object = self
+            .document
+            .current(object)?
+            .unwrap_or_else(|| object.clone());
+        let ordinal = object.record.next_ordinal;
+        self.renew(&object)?;
+        self.put(
+            &object.address,
+            encode(
+                object.shallow(),
+                object.record.ordinal,
+                ordinal.saturating_add(1),
+            ),
+        )?;
+        self.write(object.address.member(name), ordinal, value, value.depth())
+    }
+
+    /// Inserts before `index`, which is at most the array's length.
+    pub fn insert(&mut self, array: &Node, index: u64, values: &[Json]) -> Result<()> {
+        if !values
+            .iter()
+            .all(|value| fits_at(array.address.depth() + 1, value))
+        {
+            return Err(TOO_DEEP.into());
+        }
+        let neighbours = self
+            .document
+            .elements(array, index.saturating_sub(1)..index + 1)?;
+        let mut positions = neighbours
+            .iter()
+            .filter_map(|node| Position::decode(node.address.step_from(&array.address)));
+        let mut left = if index > 0 { positions.next() } else { None };
+        let right = positions.next();
+        self.renew(array)?;
+        for value in values {
+            let dot = self.document.look.next_dot(self.document.key)?;
+            let position = Position::between(left.as_ref(), right.as_ref(), dot);
+            self.write(array.address.element(&position), 0, value, 0)?;
+            left = Some(position);
+        }
+        Ok(())
+    }
+
+    /// Removes a member or an element.
+    pub fn remove(&mut self, node: &Node) -> Result<()> {
+        self.remove_below(&node.address, node.record.may_have_children.into())?;
+        self.remove_row(&node.address)
+    }
+
+    /// Writes a container and those above it again, as they are.
+    pub fn renew(&mut self, container: &Node) -> Result<()> {
+        for node in std::iter::once(container).chain(container.ancestors()) {
+            if !self.renewed.insert(node.address.clone()) {
+                break;
+            }
+            if let Some(node) = self.document.current(node)? {
+                self.put(
+                    &node.address,
+                    encode(
+                        node.shallow(),
+                        node.record.ordinal,
+                        node.record.next_ordinal,
+                    ),
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Former rows are looked for on at least so many `levels`: hidden ones must not appear in the new value.
+    fn write(&mut self, address: Address, ordinal: u64, value: &Json, levels: usize) -> Result<()> {
+        // Limits are checked before the costly part.
+        let mut rows = Vec::new();
+        self.flatten(address.clone(), ordinal, value, &mut rows)?;
+        self.remove_below(&address, levels)?;
+        rows.into_iter()
+            .try_for_each(|(address, data)| self.put(&address, data))
+    }
+
+    fn flatten(
+        &mut self,
+        address: Address,
+        ordinal: u64,
+        value: &Json,
+        rows: &mut Vec<(Address, Bytes)>,
+    ) -> Result<()> {
+        if !self.document.fits(&address) {
+            return Err(Fault::LongName.into());
+        }
+        let next_ordinal = if let Json::Object(members) = value {
+            members.len() as u64
+        } else {
+            0
+        };
+        let data = encode(value, ordinal, next_ordinal);
+        let bytes = ROW_BYTES + self.document.key.len() + address.0.len() + data.len();
+        self.room = self.room.checked_sub(bytes).ok_or(TOO_LARGE)?;
+        self.document.effort.growth.measure()?;
+        rows.push((address.clone(), data));
+        match value {
+            Json::Array(items) => (0..).zip(items).try_for_each(|(at, item)| {
+                self.flatten(address.initial_element(at), 0, item, rows)
+            }),
+            Json::Object(members) => {
+                (0..)
+                    .zip(members.iter())
+                    .try_for_each(|(at, (name, item))| {
+                        self.flatten(address.member(name), at, item, rows)
+                    })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn remove_below(&mut self, address: &Address, levels: usize) -> Result<()> {
+        let rows = self.document.rows_below(address, levels)?;
+        rows.iter()
+            .try_for_each(|(address, _)| self.remove_row(address))
+    }
+
+    fn remove_row(&mut self, address: &Address) -> Result<()> {
+        self.document
+            .look
+            .remove_element(self.document.key, Kind::Json, &address.0)?;
+        Ok(self.document.effort.growth.measure()?)
+    }
+
+    fn put(&mut self, address: &Address, data: Bytes) -> Result<()> {
+        self.document.look.put_element(
+            self.document.key,
+            Kind::Json,
+            &address.0,
+            data,
+            Ttl::Set(Deadline::Never),
+        )?;
+        Ok(self.document.effort.growth.measure()?)
+    }
+}

@@ -1,0 +1,224 @@
+//! Finds the values that a path selects, in Redis' order.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use regex::Regex;
+
+use super::document::{Document, Node, Result};
+use super::json_value::Json;
+use super::jsonpath::{Comparison, Condition, Operand, Path, Selector};
+use crate::model::Look;
+
+/// A compiled pattern can take megabytes, and a document can supply any number of them.
+const CACHED_PATTERNS: usize = 16;
+
+/// Compiling a pattern counts like reading so many bytes.
+const PATTERN_EFFORT: usize = 64 << 10;
+
+impl<L: Look> Document<'_, L> {
+    pub fn select(&mut self, path: Path) -> Result<Vec<Node>> {
+        self.follow(&path.parse()?)
+    }
+
+    /// For the commands in which Redis takes a malformed path to select nothing.
+    pub fn select_if_valid(&mut self, path: Path) -> Result<Option<Vec<Node>>> {
+        path.parse()
+            .ok()
+            .map(|selectors| self.follow(&selectors))
+            .transpose()
+    }
+
+    pub fn follow(&mut self, selectors: &[Selector]) -> Result<Vec<Node>> {
+        let root = self.root()?;
+        Search {
+            document: self,
+            root: root.clone(),
+            patterns: BTreeMap::new(),
+        }
+        .follow(root, selectors)
+    }
+}
+
+/// An index from 0 to `length`; a negative one counts from the end.
+pub(super) fn clamped(index: i64, length: u64) -> u64 {
+    if index < 0 {
+        length.saturating_add_signed(index)
+    } else {
+        index.unsigned_abs().min(length)
+    }
+}
+
+struct Search<'a, 'd, L> {
+    document: &'a mut Document<'d, L>,
+    root: Node,
+    /// A malformed pattern matches nothing.
+    patterns: BTreeMap<String, Option<Regex>>,
+}
+
+impl<L: Look> Search<'_, '_, L> {
+    fn follow(&mut self, start: Node, selectors: &[Selector]) -> Result<Vec<Node>> {
+        let mut found = vec![start];
+        for selector in selectors {
+            if found.is_empty() {
+                break;
+            }
+            for node in std::mem::take(&mut found) {
+                if node.shallow().is_container() {
+                    self.step(node, selector, &mut found)?;
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    fn step(&mut self, node: Node, selector: &Selector, found: &mut Vec<Node>) -> Result<()> {
+        match selector {
+            Selector::Members(names) => {
+                for name in names {
+                    found.extend(self.document.member(&node, name)?);
+                }
+            }
+            Selector::Indexes(_) | Selector::Slice { .. } if !node.shallow().is_array() => {}
+            Selector::Indexes(indexes) => {
+                for index in indexes {
+                    let length = if *index < 0 {
+                        self.document.length(&node)?
+                    } else {
+                        u64::MAX
+                    };
+                    found.extend(self.document.element(&node, clamped(*index, length))?);
+                }
+            }
+            Selector::Slice { start, end, step } => {
+                let length = self.document.length(&node)?;
+                let elements = self
+                    .document
+                    .elements(&node, clamped(*start, length)..clamped(*end, length))?;
+                found.extend(elements.into_iter().step_by(*step));
+            }
+            Selector::Children => found.extend(self.document.children(&node)?),
+            Selector::Descendants => {
+                // Another selector always follows, and finds nothing in a scalar.
+                let mut stack = vec![node];
+                while let Some(node) = stack.pop() {
+                    let children = self.document.children(&node)?.into_iter();
+                    stack.extend(
+                        children
+                            .filter(|child| child.shallow().is_container())
+                            .rev(),
+                    );
+                    found.push(node);
+                }
+            }
+            Selector::Filter(condition) => {
+                for child in self.document.children(&node)? {
+                    if self.holds(condition, &child)? {
+                        found.push(child);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn holds(&mut self, condition: &Condition, node: &Node) -> Result<bool> {
+        match condition {
+            Condition::Any(parts) | Condition::All(parts) => {
+                let decisive = matches!(condition, Condition::Any(_));
+                for part in parts {
+                    if self.holds(part, node)? == decisive {
+                        return Ok(decisive);
+                    }
+                }
+                Ok(!decisive)
+            }
+            Condition::Exists(operand) => Ok(!self.values(operand, node, false)?.is_empty()),
+            Condition::Compare(left, comparison, right) => {
+                // No container equals a literal, so it need not be read for one.
+                let whole = ![left, right]
+                    .iter()
+                    .any(|it| matches!(it, Operand::Literal(_)));
+                let (left, right) = (
+                    self.values(left, node, whole)?,
+                    self.values(right, node, whole)?,
+                );
+                Ok(self.any_pair(&left, *comparison, &right)?
+                    != (*comparison == Comparison::Unequal))
+            }
+        }
+    }
+
+    fn values(&mut self, operand: &Operand, node: &Node, whole: bool) -> Result<Vec<Json>> {
+        self.document.effort.spend(0)?;
+        let nodes = match operand {
+            Operand::Literal(value) => return Ok(vec![value.clone()]),
+            Operand::FromCurrent(selectors) => self.follow(node.clone(), selectors)?,
+            Operand::FromRoot(selectors) => self.follow(self.root.clone(), selectors)?,
+        };
+        if whole {
+            self.document.values(&nodes)
+        } else {
+            Ok(nodes.iter().map(|node| node.shallow().clone()).collect())
+        }
+    }
+
+    /// For `!=` it looks for an equal pair.
+    fn any_pair(&mut self, left: &[Json], comparison: Comparison, right: &[Json]) -> Result<bool> {
+        for (one, other) in left
+            .iter()
+            .flat_map(|one| right.iter().map(move |other| (one, other)))
+        {
+            self.document
+                .effort
+                .spend(if let Json::String(text) = one {
+                    text.len()
+                } else {
+                    0
+                })?;
+            let order = order(one, other);
+            let holds = match comparison {
+                Comparison::Equal | Comparison::Unequal => {
+                    order.map_or_else(|| one == other, Ordering::is_eq)
+                }
+                Comparison::Less => order.is_some_and(Ordering::is_lt),
+                Comparison::AtMost => order.is_some_and(Ordering::is_le),
+                Comparison::Greater => order.is_some_and(Ordering::is_gt),
+                Comparison::AtLeast => order.is_some_and(Ordering::is_ge),
+                Comparison::Matches => self.matches(one, other)?,
+            };
+            if holds {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn matches(&mut self, text: &Json, pattern: &Json) -> Result<bool> {
+        let (Json::String(text), Json::String(pattern)) = (text, pattern) else {
+            return Ok(false);
+        };
+        if !self.patterns.contains_key(pattern) {
+            self.document
+                .effort
+                .spend(PATTERN_EFFORT + 1024 * pattern.len())?;
+            if self.patterns.len() == CACHED_PATTERNS {
+                self.patterns.pop_last();
+            }
+            self.patterns
+                .insert(pattern.clone(), Regex::new(pattern).ok());
+        }
+        Ok(matches!(self.patterns.get(pattern), Some(Some(regex)) if regex.is_match(text)))
+    }
+}
+
+/// None for containers, and for values of different types.
+fn order(one: &Json, other: &Json) -> Option<Ordering> {
+    match (one, other) {
+        (Json::Null, Json::Null) => Some(Ordering::Equal),
+        (Json::Bool(one), Json::Bool(other)) => Some(one.cmp(other)),
+        (Json::Int(one), Json::Int(other)) => Some(one.cmp(other)),
+        (Json::String(one), Json::String(other)) => Some(one.cmp(other)),
+        _ => one.as_f64()?.partial_cmp(&other.as_f64()?),
+    }
+}

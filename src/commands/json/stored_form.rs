@@ -1,0 +1,246 @@
+//! The rows of a document: one for each scalar, array and object.
+//!
+//! ```text
+//! name  = depth step*                       step = 1 member 0xff | 2 position 0
+//! value = ordinal type payload              an object's payload is the ordinal for its next member
+//! ```
+//!
+//! With the depth first, the children of a container are adjacent, so ranks give lengths and indexes, and a subtree is one
+//! range on each level. Members are shown by their ordinals. Elements have the positions of lists, so an insertion moves none.
+//!
+//! Of siblings the later stamp is shown. A row is hidden unless its parent shows the type of container that its step names.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::{BufMut, Bytes};
+
+use super::json_value::Json;
+use crate::base::codec::{DecodeError, Decoded, Reader, put_signed, put_varint};
+use crate::base::id::ActorId;
+use crate::causality::Dot;
+use crate::causality::position::Position;
+use crate::model::{Element, Fault};
+use crate::rdb::write::EncodedValue;
+
+const MEMBER: u8 = 1;
+const ELEMENT: u8 = 2;
+
+/// The name of a row.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Address(pub Bytes);
+
+impl Address {
+    pub fn root() -> Address {
+        Address(Bytes::from_static(&[0]))
+    }
+
+    pub fn depth(&self) -> usize {
+        self.0.first().map_or(0, |depth| usize::from(*depth))
+    }
+
+    pub fn member(&self, name: &str) -> Address {
+        self.below(1, &[&[MEMBER], name.as_bytes(), &[0xff]])
+    }
+
+    pub fn element(&self, position: &Position) -> Address {
+        self.below(1, &[&[ELEMENT], &position.encode(), &[0]])
+    }
+
+    /// For an array that is written whole. All nodes choose the same positions, or two sides that save the same document
+    /// would double its arrays.
+    pub fn initial_element(&self, index: u64) -> Address {
+        self.element(&Position::between(
+            None,
+            None,
+            Dot::new(ActorId(0), index + 1),
+        ))
+    }
+
+    /// The rows that `container` shows, if it is the value here.
+    pub fn children(&self, container: &Json) -> Range<Address> {
+        let step = if container.is_array() {
+            ELEMENT
+        } else {
+            MEMBER
+        };
+        self.below(1, &[&[step]])..self.below(1, &[&[step + 1]])
+    }
+
+    /// All rows that lie so many levels below, hidden ones too.
+    pub fn descendants(&self, levels: usize) -> Range<Address> {
+        self.below(levels, &[&[MEMBER]])..self.below(levels, &[&[ELEMENT + 1]])
+    }
+
+    /// The member name or encoded position that leads here.
+    pub fn step_from(&self, parent: &Address) -> &[u8] {
+        self.0
+            .get(parent.0.len() + 1..self.0.len().saturating_sub(1))
+            .unwrap_or_default()
+    }
+
+    fn below(&self, levels: usize, parts: &[&[u8]]) -> Address {
+        let mut name =
+            Vec::with_capacity(self.0.len() + parts.iter().map(|part| part.len()).sum::<usize>());
+        name.push(u8::try_from(self.depth() + levels).unwrap_or(u8::MAX));
+        name.put_slice(self.0.get(1..).unwrap_or_default());
+        parts.iter().for_each(|part| name.put_slice(part));
+        Address(name.into())
+    }
+}
+
+/// The content of a row.
+#[derive(Clone)]
+pub(super) struct Record {
+    /// A container is empty here.
+    pub value: Json,
+    pub ordinal: u64,
+    pub next_ordinal: u64,
+    /// Also true of a scalar with siblings, which may be containers.
+    pub may_have_children: bool,
+}
+
+/// Encodes a value without its children.
+pub(super) fn encode(value: &Json, ordinal: u64, next_ordinal: u64) -> Bytes {
+    let mut out = Vec::new();
+    put_varint(&mut out, ordinal);
+    match value {
+        Json::Null => out.push(b'n'),
+        Json::Bool(truth) => out.push(if *truth { b't' } else { b'f' }),
+        Json::Array(_) => out.push(b'['),
+        Json::Int(number) => {
+            out.push(b'i');
+            put_signed(&mut out, *number);
+        }
+        Json::Unsigned(number) => {
+            out.push(b'u');
+            out.put_u64(*number);
+        }
+        Json::Float(number) => {
+            out.push(b'd');
+            out.put_f64(*number);
+        }
+        Json::String(text) => {
+            out.push(b's');
+            out.put_slice(text.as_bytes());
+        }
+        Json::Object(_) => {
+            out.push(b'{');
+            put_varint(&mut out, next_ordinal);
+        }
+    }
+    out.into()
+}
+
+impl Record {
+    /// Stands in for the root of a key that has only other rows: its deletion had missed them.
+    pub fn missing_root() -> Record {
+        Record {
+            value: Json::Object(Box::default()),
+            ordinal: 0,
+            next_ordinal: 0,
+            may_have_children: true,
+        }
+    }
+
+    pub fn of(row: &Element, now: u64) -> Result<Record, Fault> {
+        let decode = |data: Bytes| {
+            Record::decode(data)
+                .map_err(|error| Fault::Store(format!("a row of a JSON document: {error}")))
+        };
+        let mut record = decode(row.text(now))?;
+        if row.cell.versions().len() > 1 {
+            record.may_have_children = true;
+            for sibling in row.cell.texts() {
+                record.next_ordinal = record
+                    .next_ordinal
+                    .max(decode(sibling.whole().clone())?.next_ordinal);
+            }
+        }
+        Ok(record)
+    }
+
+    fn decode(data: Bytes) -> Decoded<Record> {
+        let mut reader = Reader::new(data);
+        let ordinal = reader.varint()?;
+        let value = match reader.u8()? {
+            b'n' => Json::Null,
+            b't' => Json::Bool(true),
+            b'f' => Json::Bool(false),
+            b'i' => Json::Int(reader.signed()?),
+            b'u' => Json::Unsigned(reader.u64()?),
+            b'd' => Json::Float(f64::from_bits(reader.u64()?)),
+            b's' => Json::String(
+                String::from_utf8(reader.rest().into())
+                    .map_err(|_| DecodeError::Invalid("text"))?,
+            ),
+            b'[' => Json::Array(Vec::new()),
+            b'{' => Json::Object(Box::default()),
+            _ => return Err(DecodeError::Unknown("type")),
+        };
+        let next_ordinal = if value.is_object() {
+            reader.varint()?
+        } else {
+            0
+        };
+        Ok(Record {
+            may_have_children: value.is_container(),
+            value,
+            ordinal,
+            next_ordinal,
+        })
+    }
+}
+
+/// Rows that are put together to a value.
+#[derive(Default)]
+pub(in crate::commands) struct JsonRows(pub(super) BTreeMap<Address, Record>);
+
+impl JsonRows {
+    pub fn add(&mut self, row: &Element, now: u64) -> Result<(), Fault> {
+        self.0
+            .insert(Address(row.name.clone()), Record::of(row, now)?);
+        Ok(())
+    }
+
+    /// The whole document as an RDB value.
+    pub fn finish(mut self) -> EncodedValue {
+        let root = self
+            .0
+            .remove(&Address::root())
+            .unwrap_or_else(Record::missing_root);
+        EncodedValue::json(&self.assemble(&Address::root(), root.value).compact())
+    }
+
+    /// Moves its children into the value at `address`.
+    pub(super) fn assemble(&mut self, address: &Address, mut value: Json) -> Json {
+        if !value.is_container() {
+            return value;
+        }
+        let take = |(child, record): (&Address, &mut Record)| {
+            (
+                record.ordinal,
+                child.clone(),
+                std::mem::replace(&mut record.value, Json::Null),
+            )
+        };
+        let mut children: Vec<_> = self
+            .0
+            .range_mut(address.children(&value))
+            .map(take)
+            .collect();
+        children.sort_by_key(|(ordinal, ..)| *ordinal);
+        for (_, child, content) in children {
+            let content = self.assemble(&child, content);
+            if let Json::Array(items) = &mut value {
+                items.push(content);
+            } else if let Json::Object(members) = &mut value {
+                members.insert(
+                    String::from_utf8_lossy(child.step_from(address)).into_owned(),
+                    content,
+                );
+            }
+        }
+        value
+    }
+}

@@ -1,0 +1,260 @@
+//! RedisBloom's description of a scalable Bloom filter, in snapshots and as the first chunk of `BF.SCANDUMP`.
+
+use std::io::Read;
+
+use bytes::{Buf, BufMut, Bytes, TryGetError};
+
+use super::input::Input;
+use super::{Item, RdbError};
+
+const DAMAGED: RdbError = RdbError::Damaged("Bloom filter");
+
+/// Each layer halves the error rate and adds a hash, and a double can be halved 1,074 times. Merged filters have more layers.
+const MAX_HASHES: u32 = 1100;
+const MAX_LAYERS: usize = 1 << 14;
+
+/// So that sums over all layers fit a reply.
+const MAX_COUNT: u64 = 1 << 48;
+
+const CHUNK_BYTES: usize = 128 << 10;
+
+/// A filter without its bits.
+#[derive(Debug, Clone, PartialEq)]
+pub struct BloomHeader {
+    /// How it grows.
+    pub scaling: BloomScaling,
+    /// Oldest first.
+    pub layers: Vec<BloomLayer>,
+}
+
+/// What a filter does when it is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BloomScaling {
+    /// RedisBloom's flags.
+    pub options: u32,
+    /// The ratio of a new layer's capacity to that of the last.
+    pub expansion: u32,
+}
+
+/// One plain Bloom filter.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct BloomLayer {
+    /// The size of its bit array.
+    pub bytes: u64,
+    /// How many items it has.
+    pub items: u64,
+    /// Its rate of false positives when it is full.
+    pub error: f64,
+    /// Follows from `error`.
+    pub bits_per_item: f64,
+    /// How many bits an item sets.
+    pub hashes: u32,
+    /// How many items it is made for.
+    pub capacity: u64,
+    /// Unless this is 0, it uses only so many bits of a hash.
+    pub hash_bits: u8,
+}
+
+impl BloomScaling {
+    const UNROUNDED: u32 = 1;
+    const WIDE_HASH: u32 = 4;
+    const FIXED: u32 = 8;
+
+    /// As RedisBloom creates filters.
+    pub fn new(expansion: u32, is_fixed: bool) -> BloomScaling {
+        let fixed = if is_fixed { Self::FIXED } else { 0 };
+        BloomScaling {
+            options: Self::UNROUNDED | Self::WIDE_HASH | fixed,
+            expansion,
+        }
+    }
+
+    /// Whether it refuses items instead of growing.
+    pub fn is_fixed(self) -> bool {
+        self.options & Self::FIXED != 0
+    }
+
+    /// The first releases of RedisBloom used a hash of 32 bits.
+    fn is_supported(self) -> bool {
+        self.options < 16 && self.options & Self::WIDE_HASH != 0
+    }
+}
+
+impl BloomLayer {
+    /// An empty layer, if these parameters allow one.
+    pub fn new(capacity: u64, error: f64) -> Option<BloomLayer> {
+        // The square of ln 2, in as many digits as give RedisBloom's sizes.
+        let bits_per_item = -error.ln() / 0.480_453_013_918_201;
+        let layer = BloomLayer {
+            bytes: ((capacity as f64 * bits_per_item) as u64)
+                .max(1)
+                .div_ceil(64)
+                * 8,
+            items: 0,
+            error,
+            bits_per_item,
+            hashes: hashes_for(bits_per_item),
+            capacity,
+            hash_bits: 0,
+        };
+        layer.is_valid().then_some(layer)
+    }
+
+    /// How many bits it uses.
+    pub fn modulus(&self) -> u64 {
+        if self.hash_bits == 0 {
+            self.bytes * 8
+        } else {
+            1 << self.hash_bits
+        }
+    }
+
+    fn is_valid(&self) -> bool {
+        (1..MAX_COUNT).contains(&self.bytes)
+            && (1..MAX_COUNT).contains(&self.capacity)
+            && self.items < MAX_COUNT
+            && self.error > 0.0
+            && self.error < 1.0
+            && (1..MAX_HASHES).contains(&self.hashes)
+            && self.hashes == hashes_for(self.bits_per_item)
+            && self.hash_bits < 64
+            && self.modulus() <= self.bytes * 8
+    }
+}
+
+#[allow(
+    clippy::approx_constant,
+    reason = "RedisBloom checks the result with these digits"
+)]
+fn hashes_for(bits_per_item: f64) -> u32 {
+    (0.693_147_180_559_945 * bits_per_item).ceil() as u32
+}
+
+impl BloomHeader {
+    /// A figure of all layers together.
+    pub fn total(&self, figure: impl Fn(&BloomLayer) -> u64) -> u64 {
+        self.layers.iter().map(figure).fold(0, u64::saturating_add)
+    }
+
+    /// The first chunk of `BF.SCANDUMP`.
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        out.put_u64_le(self.total(|layer| layer.items));
+        out.put_u32_le(self.layers.len() as u32);
+        out.put_u32_le(self.scaling.options);
+        out.put_u32_le(self.scaling.expansion);
+        for layer in &self.layers {
+            out.put_u64_le(layer.bytes);
+            out.put_u64_le(layer.bytes * 8);
+            out.put_u64_le(layer.items);
+            out.put_f64_le(layer.error);
+            out.put_f64_le(layer.bits_per_item);
+            out.put_u32_le(layer.hashes);
+            out.put_u64_le(layer.capacity);
+            out.put_u8(layer.hash_bits);
+        }
+        out.into()
+    }
+
+    /// Reads and checks what [`BloomHeader::encode`] wrote.
+    pub fn decode(chunk: &[u8]) -> Option<BloomHeader> {
+        // Encoding it again checks the redundant fields.
+        Self::parse(chunk)
+            .ok()
+            .filter(|header| header.is_valid() && header.encode() == chunk)
+    }
+
+    fn parse(mut chunk: &[u8]) -> Result<BloomHeader, TryGetError> {
+        let (_items, _layers) = (chunk.try_get_u64_le()?, chunk.try_get_u32_le()?);
+        let scaling = BloomScaling {
+            options: chunk.try_get_u32_le()?,
+            expansion: chunk.try_get_u32_le()?,
+        };
+        let mut layers = Vec::new();
+        while !chunk.is_empty() && layers.len() < MAX_LAYERS {
+            let (bytes, _bits) = (chunk.try_get_u64_le()?, chunk.try_get_u64_le()?);
+            layers.push(BloomLayer {
+                bytes,
+                items: chunk.try_get_u64_le()?,
+                error: chunk.try_get_f64_le()?,
+                bits_per_item: chunk.try_get_f64_le()?,
+                hashes: chunk.try_get_u32_le()?,
+                capacity: chunk.try_get_u64_le()?,
+                hash_bits: chunk.try_get_u8()?,
+            });
+        }
+        Ok(BloomHeader { scaling, layers })
+    }
+
+    fn is_valid(&self) -> bool {
+        self.scaling.is_supported()
+            && !self.layers.is_empty()
+            && self.layers.iter().all(BloomLayer::is_valid)
+    }
+}
+
+/// Reads a filter as chunks; none if its version or hash is not known. The header comes first and describes all layers, so
+/// the whole filter is in memory.
+pub(super) fn read(
+    input: &mut Input<impl Read>,
+    version: u64,
+) -> Result<Option<Vec<Item>>, RdbError> {
+    if !(2..=4).contains(&version) {
+        return Ok(None);
+    }
+    let (_items, count) = (
+        input.integer_field()?,
+        narrow::<usize>(input.integer_field()?)?,
+    );
+    let scaling = BloomScaling {
+        options: narrow(input.integer_field()?)?,
+        expansion: if version < 4 {
+            2
+        } else {
+            narrow(input.integer_field()?)?
+        },
+    };
+    if !scaling.is_supported() || count > MAX_LAYERS {
+        return Ok(None);
+    }
+    let (mut layers, mut chunks, mut cursor) = (Vec::new(), Vec::new(), 1);
+    for _ in 0..count {
+        let (capacity, error) = (input.integer_field()?, input.double_field()?);
+        let (hashes, bits_per_item) = (narrow(input.integer_field()?)?, input.double_field()?);
+        let (bits, hash_bits) = (input.integer_field()?, narrow(input.integer_field()?)?);
+        let (array, items) = (input.string_field()?, input.integer_field()?);
+        let bytes = array.len() as u64;
+        if bits != bytes * 8 {
+            return Err(DAMAGED);
+        }
+        layers.push(BloomLayer {
+            bytes,
+            items,
+            error,
+            bits_per_item,
+            hashes,
+            capacity,
+            hash_bits,
+        });
+        for part in array.chunks(CHUNK_BYTES) {
+            cursor += part.len() as u64;
+            chunks.push(Item::Chunk {
+                cursor,
+                data: array.slice_ref(part),
+            });
+        }
+    }
+    let header = Some(BloomHeader { scaling, layers }).filter(BloomHeader::is_valid);
+    chunks.insert(
+        0,
+        Item::Chunk {
+            cursor: 1,
+            data: header.ok_or(DAMAGED)?.encode(),
+        },
+    );
+    Ok(Some(chunks))
+}
+
+fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T, RdbError> {
+    T::try_from(number).map_err(|_| DAMAGED)
+}

@@ -1,0 +1,71 @@
+//! The framing of a module's value: an id, then fields that each begin with their type.
+
+use std::io::Read;
+
+use bytes::Bytes;
+
+use super::RdbError;
+use super::input::Input;
+
+pub(super) const END: u8 = 0;
+pub(super) const SIGNED: u8 = 1;
+pub(super) const UNSIGNED: u8 = 2;
+pub(super) const FLOAT: u8 = 3;
+pub(super) const DOUBLE: u8 = 4;
+pub(super) const STRING: u8 = 5;
+
+pub(super) const DAMAGED: RdbError = RdbError::Damaged("module data");
+
+/// An id is nine of these letters, then ten bits of version.
+const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+
+/// The name of a type and the version of its encoding.
+pub(super) fn split_id(id: u64) -> (String, u64) {
+    let letter = |at| char::from(LETTERS[((id >> (58 - 6 * at)) & 63) as usize]);
+    ((0..9u32).map(letter).collect(), id & 1023)
+}
+
+pub(super) fn id_of(name: &str, version: u64) -> u64 {
+    let letters = name
+        .bytes()
+        .filter_map(|letter| LETTERS.iter().position(|it| *it == letter));
+    (letters.fold(0, |id, letter| (id << 6) | letter as u64) << 10) | version
+}
+
+impl<R: Read> Input<R> {
+    /// Servers have written signed numbers under either type.
+    pub(super) fn integer_field(&mut self) -> Result<u64, RdbError> {
+        match self.byte()? {
+            SIGNED | UNSIGNED => self.length(),
+            _ => Err(DAMAGED),
+        }
+    }
+
+    pub(super) fn double_field(&mut self) -> Result<f64, RdbError> {
+        match self.byte()? {
+            DOUBLE => Ok(f64::from_le_bytes(self.array()?)),
+            _ => Err(DAMAGED),
+        }
+    }
+
+    pub(super) fn string_field(&mut self) -> Result<Bytes, RdbError> {
+        match self.byte()? {
+            STRING => self.string(),
+            _ => Err(DAMAGED),
+        }
+    }
+
+    /// Skips to the end of the value.
+    pub(super) fn skip_fields(&mut self) -> Result<(), RdbError> {
+        loop {
+            match self.byte()? {
+                END => return Ok(()),
+                SIGNED | UNSIGNED => self.skip_lengths(1)?,
+                FLOAT => drop(self.array::<4>()?),
+                DOUBLE => drop(self.array::<8>()?),
+                STRING => self.skip_string()?,
+                _ => return Err(DAMAGED),
+            }
+        }
+    }
+}

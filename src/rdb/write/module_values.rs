@@ -1,0 +1,71 @@
+//! JSON documents and Bloom filters, as the values of Redis' modules.
+
+use bytes::BufMut;
+
+use super::{EncodedValue, RdbVersion, put_length, put_string};
+use crate::base::kind::Kind;
+use crate::rdb::bloom::BloomHeader;
+use crate::rdb::module::{DOUBLE, END, STRING, UNSIGNED, id_of};
+
+const MODULE: u8 = 7;
+
+impl EncodedValue {
+    /// A document as text, which RedisJSON loads from version 2.0 on.
+    pub fn json(text: &[u8]) -> EncodedValue {
+        let mut fields = Fields::default();
+        fields.string(text);
+        fields.finish(Kind::Json, 3)
+    }
+
+    /// A filter, with the bit array of each layer.
+    pub fn bloom(header: &BloomHeader, arrays: impl Iterator<Item = Vec<u8>>) -> EncodedValue {
+        let mut fields = Fields::default();
+        fields.integer(header.total(|layer| layer.items));
+        fields.integer(header.layers.len() as u64);
+        fields.integer(header.scaling.options.into());
+        fields.integer(header.scaling.expansion.into());
+        for (layer, array) in header.layers.iter().zip(arrays) {
+            fields.integer(layer.capacity);
+            fields.double(layer.error);
+            fields.integer(layer.hashes.into());
+            fields.double(layer.bits_per_item);
+            fields.integer(layer.bytes * 8);
+            fields.integer(layer.hash_bits.into());
+            fields.string(&array);
+            fields.integer(layer.items);
+        }
+        fields.finish(Kind::Bloom, 4)
+    }
+}
+
+#[derive(Default)]
+struct Fields(Vec<u8>);
+
+impl Fields {
+    fn integer(&mut self, value: u64) {
+        self.0.push(UNSIGNED);
+        put_length(&mut self.0, value);
+    }
+
+    fn double(&mut self, value: f64) {
+        self.0.push(DOUBLE);
+        self.0.put_f64_le(value);
+    }
+
+    fn string(&mut self, value: &[u8]) {
+        // With room for the fields that follow, which would otherwise double a large buffer.
+        self.0.reserve(value.len() + 64);
+        self.0.push(STRING);
+        put_string(&mut self.0, value);
+    }
+
+    fn finish(mut self, kind: Kind, version: u64) -> EncodedValue {
+        self.0.push(END);
+        EncodedValue::new(
+            MODULE,
+            RdbVersion::Redis5,
+            id_of(kind.name(), version),
+            self.0.into(),
+        )
+    }
+}

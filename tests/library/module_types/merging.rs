@@ -1,0 +1,199 @@
+//! The rows of `docs/concurrent.md`, and the merge laws over random histories.
+
+use redynamo::base::rng::Rng;
+
+use super::{dump, restore, run};
+use crate::fuzz::harness::{News, TestReplica};
+
+/// Both sides after they have met again. The second has the later stamps.
+fn cut(before: &str, one: &str, other: &str) -> [TestReplica; 2] {
+    let [mut first, mut second] = [1, 2].map(TestReplica::new);
+    run(&mut first, before);
+    first.tell(&mut second);
+    second.now += 1000;
+    run(&mut first, one);
+    run(&mut second, other);
+    first.tell(&mut second);
+    second.tell(&mut first);
+    [first, second]
+}
+
+#[test]
+fn two_sides_of_a_document_merge_as_the_manual_says() {
+    for case in [
+        r#"{"a":1,"b":1} | SET k $.a 2 | SET k $.b 3 | {"a":2,"b":3}"#,
+        r#"{"a":1,"b":1} | MERGE k $ {"a":2} | MERGE k $ {"b":null} | {"a":2}"#,
+        r#"{} | SET k $.o {"y":1} | SET k $.o {"x":2} | {"o":{"x":2,"y":1}}"#,
+        r#"{"a":1} | SET k $.a 2 | SET k $.a 3 | {"a":3}"#,
+        r#"{"a":1} | NUMINCRBY k $.a 2 | NUMINCRBY k $.a 5 | {"a":6}"#,
+        r#"{"o":{"a":1,"b":1},"c":1} | SET k $.o.a 2 | DEL k $.o | {"o":{"a":2},"c":1}"#,
+        r#"{"o":{"a":1,"b":1},"c":1} | SET k $.o.a 2 | DEL k | {"o":{"a":2}}"#,
+        r#"{"o":{"a":1}} | SET k $.o.a 2 | SET k $.o 7 | {"o":7}"#,
+        r#"{"o":{"a":1}} | SET k $.o [7] | SET k $.o.a 2 | {"o":{"a":2}}"#,
+        "[1] | ARRAPPEND k $ 2 3 | ARRAPPEND k $ 4 5 | [1,2,3,4,5]",
+        "[1,2] | ARRINSERT k $ 0 0 | SET k $[1] 9 | [0,1,9]",
+        "[1,2] | ARRPOP k | ARRPOP k | [1]",
+        "[1,2] | ARRAPPEND k $ 3 | CLEAR k | [3]",
+        "[1] | SET k $ [1,2,3] | SET k $ [4,5] | [4,5,3]",
+    ] {
+        let parts: Vec<&str> = case.split(" | ").collect();
+        let [one, other] = [1, 2].map(|at| format!("JSON.{}", parts[at]));
+        for mut side in cut(&format!("JSON.SET k $ {}", parts[0]), &one, &other) {
+            assert_eq!(run(&mut side, "JSON.GET k"), parts[3], "{case}");
+        }
+    }
+}
+
+#[test]
+fn two_sides_of_a_filter_merge_as_the_manual_says() {
+    for (before, one, other, found, count) in [
+        ("BF.ADD k a", "BF.ADD k b", "BF.ADD k c", "1 1 1", "3"),
+        ("PING", "BF.ADD k a", "BF.ADD k a", "1 0 0", "2"),
+        (
+            "PING",
+            "BF.ADD k a",
+            "BF.INSERT k CAPACITY 9999 ITEMS b",
+            "1 1 0",
+            "2",
+        ),
+        (
+            "BF.INSERT k CAPACITY 1 ITEMS a",
+            "BF.ADD k b",
+            "BF.ADD k c",
+            "1 1 1",
+            "3",
+        ),
+        (
+            "BF.INSERT k CAPACITY 999999 ITEMS a",
+            "BF.ADD k b",
+            "DEL k",
+            "0 1 0",
+            "1",
+        ),
+        (
+            "BF.INSERT k CAPACITY 999999 ITEMS a b",
+            "BF.ADD k b",
+            "DEL k",
+            "0 1 0",
+            "0",
+        ),
+    ] {
+        for mut side in cut(before, one, other) {
+            assert_eq!(
+                run(&mut side, "BF.MEXISTS k a b c"),
+                found,
+                "{one} | {other}"
+            );
+            assert_eq!(run(&mut side, "BF.CARD k"), count, "{one} | {other}");
+        }
+    }
+}
+
+/// Three replicas run commands, and now and then one catches up. All must end alike, and so must a fourth that receives
+/// every change twice in a random order. Returns that one, and a copy of it by `DUMP`.
+fn converge(seed: u64, mut command: impl FnMut(&mut Rng, &mut TestReplica)) -> [TestReplica; 2] {
+    let (mut rng, mut log) = (Rng::new(seed), Vec::<News>::new());
+    let mut replicas = [1, 2, 3].map(|actor| (TestReplica::new(actor), 0));
+    for _ in 0..16 {
+        let (replica, received) = &mut replicas[rng.below(3) as usize];
+        if rng.chance(0.3) {
+            replica.hear(&log[*received..]);
+            *received = log.len();
+        }
+        command(&mut rng, replica);
+        log.extend(replica.news());
+    }
+    let ([mut late, mut copy], mut twice) =
+        ([4, 5].map(TestReplica::new), [&log[..], &log].concat());
+    rng.shuffle(&mut twice);
+    late.hear(&twice);
+    let payload = dump(&mut late);
+    for (replica, received) in &mut replicas {
+        replica.hear(&log[*received..]);
+        assert_eq!(dump(replica), payload, "seed {seed}");
+    }
+    if let Some(payload) = payload {
+        assert_eq!(restore(&mut copy, &payload), "OK", "seed {seed}");
+    }
+    [late, copy]
+}
+
+#[test]
+fn documents_converge_in_any_order_and_hidden_rows_stay_hidden() {
+    const VALUES: [&str; 5] = [
+        "1",
+        "[]",
+        r#"{"a":[1,{"b":2}],"b":{"a":3}}"#,
+        "[[1],2]",
+        r#"{"a":null}"#,
+    ];
+    const PATHS: [&str; 8] = [
+        "$", "$.a", "$.b", "$.b.a", "$..a", "$..[0]", "$.*", "$.a[-1]",
+    ];
+    const COMMANDS: [&str; 9] = [
+        "SET k % ?",
+        "SET k % ?",
+        "MERGE k % ?",
+        "DEL k %",
+        "CLEAR k %",
+        "ARRAPPEND k % ?",
+        "ARRINSERT k % 1 ?",
+        "ARRPOP k % 0",
+        "NUMINCRBY k % 1",
+    ];
+    for seed in 0..60 {
+        let [mut merged, mut copy] = converge(seed, |rng, replica| {
+            let line = rng
+                .pick(&COMMANDS)
+                .unwrap()
+                .replace('%', rng.pick(&PATHS).unwrap())
+                .replace('?', rng.pick(&VALUES).unwrap());
+            run(
+                replica,
+                &format!("JSON.SET k $ {} NX; JSON.{line}", VALUES[2]),
+            );
+        });
+        // The copy has neither siblings nor hidden rows.
+        for line in [
+            "PING",
+            "JSON.ARRLEN k $..*",
+            "JSON.SET k $.z 1",
+            "JSON.SET k $.*.* []",
+            "JSON.SET k $.* {}",
+            "JSON.SET k $ []",
+        ] {
+            for line in [line, "JSON.GET k $ $..*"] {
+                assert_eq!(
+                    run(&mut merged, line),
+                    run(&mut copy, line),
+                    "seed {seed}: {line}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn filters_converge_in_any_order_without_false_negatives() {
+    for seed in 0..40 {
+        let mut items = String::new();
+        let ends = converge(seed, |rng, replica| {
+            let (capacity, more) = (
+                rng.pick(&[1, 3, 500]).unwrap(),
+                format!(" {} {}", rng.below(50), rng.below(50)),
+            );
+            run(
+                replica,
+                &format!("BF.INSERT k CAPACITY {capacity} ITEMS{more}"),
+            );
+            items += &more;
+        });
+        for mut replica in ends {
+            let found = run(
+                &mut replica,
+                &format!("RENAME k moved; BF.MEXISTS moved{items}"),
+            );
+            assert_eq!(found, ["1"; 32].join(" "), "seed {seed}");
+        }
+    }
+}
