@@ -316,7 +316,9 @@ fn a_link_with_a_node_of_0_2_0_is_made_only_to_the_member_that_was_dialled() {
 #[test]
 fn json_and_bloom_filters_are_refused_while_a_node_of_0_2_0_is_a_member() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, _listener, _) = joined_by(&V0_2_0, dir.path());
+    let (node, listener, membership) = joined_by(&V0_2_0, dir.path());
+    let (told, _deltas) = channel();
+    thread::spawn(move || serve(&listener, &membership, &told));
     let mut wire = node.wire();
     let is_refused =
         |reply: Value| reply.is_error() && reply.error().contains("finish the upgrade");
@@ -327,7 +329,12 @@ fn json_and_bloom_filters_are_refused_while_a_node_of_0_2_0_is_a_member() {
         "EVAL redis.call('BF.ADD',KEYS[1],1) 1 k",
         "EVAL redis.call('JSON.SET',KEYS[1],'$',1) 1 k",
     ] {
-        assert!(is_refused(wire.say(line)), "{line}");
+        // Until the two are linked, a script finds no quorum.
+        eventually(line, || {
+            let reply = wire.say(line);
+            assert!(reply.is_error(), "{line}");
+            is_refused(reply)
+        });
     }
 }
 

@@ -101,7 +101,7 @@ pub static TABLE: &[Spec] = &[
 ];
 
 const INSERT_SYNTAX: &str = "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION expansion] [NOCREATE] [NONSCALING] \
-                             ITEMS item [item ...]";
+                             <ITEMS item [item ...]>";
 
 const fn read(
     name: &'static str,

@@ -17,7 +17,7 @@ pub(super) enum Json {
     Null,
     Bool(bool),
     Int(i64),
-    /// An integer above `i64::MAX`. Redis prints it exactly, and calculates with it as a float.
+    /// An integer above `i64::MAX`. Redis prints it exactly, and mostly treats it as a float.
     Unsigned(u64),
     Float(f64),
     String(String),

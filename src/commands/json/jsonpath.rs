@@ -62,7 +62,8 @@ pub(super) struct PathError {
 
 impl From<PathError> for CommandError {
     fn from(PathError { position, expected }: PathError) -> CommandError {
-        format!("Error occurred at position {position}, expected {expected}").into()
+        format!("Error occurred at position {position}, expected one of the following: {expected}")
+            .into()
     }
 }
 

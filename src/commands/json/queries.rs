@@ -14,7 +14,7 @@ use super::stored_form::{Address, Record, encode};
 use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::commands::core::call::Call;
-use crate::commands::core::errors::{Answer, wrong_arity};
+use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
 use crate::model::View;
 use crate::resp::Reply;
 
@@ -46,11 +46,20 @@ pub(super) fn get(call: &Call, view: &mut View) -> Answer {
             format.reply(gather(&mut document, &paths)?, &spacing)?
         }
         Some(mut document) => {
-            needs_resp3 = true;
             let lists = paths
                 .iter()
                 .map(|path| formatted(&mut document, *path, format, &spacing));
-            Reply::Array(lists.collect::<Result<_>>()?)
+            let lists = Reply::Array(lists.collect::<Result<_>>()?);
+            if needs_resp3 {
+                lists
+            } else {
+                // In RESP2, Redis ignores a format that follows a path.
+                let text = match gather(&mut document, &paths) {
+                    Err(refused @ CommandError::Refused(_)) => refused.into_reply(),
+                    value => ReplyFormat::Text.reply(value?, &spacing)?,
+                };
+                Reply::by_protocol(text, lists)
+            }
         }
     };
     Ok(if needs_resp3 {

@@ -48,11 +48,11 @@ fn reply_to(path: Path, results: Vec<Option<Reply>>, error: &'static str) -> Ans
 }
 
 pub(super) fn numincrby(call: &Call, draft: &mut Draft) -> Answer {
-    calculate(call, draft, i64::checked_add, |a, b| a + b)
+    calculate(call, draft, i128::checked_add, |a, b| a + b)
 }
 
 pub(super) fn nummultby(call: &Call, draft: &mut Draft) -> Answer {
-    calculate(call, draft, i64::checked_mul, |a, b| a * b)
+    calculate(call, draft, i128::checked_mul, |a, b| a * b)
 }
 
 pub(super) fn numpowby(call: &Call, draft: &mut Draft) -> Answer {
@@ -67,7 +67,7 @@ pub(super) fn numpowby(call: &Call, draft: &mut Draft) -> Answer {
 fn calculate(
     call: &Call,
     draft: &mut Draft,
-    on_integers: fn(i64, i64) -> Option<i64>,
+    on_integers: fn(i128, i128) -> Option<i128>,
     on_floats: fn(f64, f64) -> f64,
 ) -> Answer {
     // A wrong operand is an error only if there is a number to change.
@@ -76,17 +76,34 @@ fn calculate(
         let Some(number) = node.shallow().as_f64() else {
             return Ok(None);
         };
-        let result = match (node.shallow(), by.clone()?) {
-            (Json::Int(number), Json::Int(by)) => {
-                Json::Int(on_integers(*number, by).ok_or("ERR numeric overflow")?)
-            }
-            (_, by) => {
-                let result = on_floats(number, by.as_f64().ok_or("bad input number")?);
-                result
-                    .is_finite()
-                    .then_some(Json::Float(result))
-                    .ok_or("ERR result is not a number")?
-            }
+        // Only in arrays does Redis calculate with unsigned integers.
+        let in_array = node
+            .parent
+            .as_ref()
+            .is_some_and(|it| it.shallow().is_array());
+        let integer = |value: &Json| match *value {
+            Json::Int(number) => Some(i128::from(number)),
+            Json::Unsigned(number) if in_array => Some(i128::from(number)),
+            _ => None,
+        };
+        let narrowed = |wide: i128| match i64::try_from(wide) {
+            Ok(number) => Some(Json::Int(number)),
+            Err(_) => u64::try_from(wide)
+                .ok()
+                .filter(|_| in_array)
+                .map(Json::Unsigned),
+        };
+        let by = by.clone()?;
+        let result = if let Some((number, by)) = integer(node.shallow()).zip(integer(&by)) {
+            on_integers(number, by)
+                .and_then(narrowed)
+                .ok_or("ERR numeric overflow")?
+        } else {
+            let result = on_floats(number, by.as_f64().ok_or("bad input number")?);
+            result
+                .is_finite()
+                .then_some(Json::Float(result))
+                .ok_or("ERR result is not a number")?
         };
         editor.replace(node, &result)?;
         Ok(Some(result))

@@ -113,7 +113,7 @@ fn what_is_wrong_or_beyond_a_limit_is_refused_and_changes_nothing() {
     run(
         &mut replica,
         &format!(
-            r#"JSON.SET k $ {{"a":[1,9223372036854775807],"s":["{}"]}}"#,
+            r#"JSON.SET k $ {{"a":[1,18446744073709551615],"s":["{}"]}}"#,
             "x".repeat(1 << 20)
         ),
     );
