@@ -63,6 +63,7 @@ impl CoordinatorCore {
         databases: u16,
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
+        replica.allow_module_types(view.has_module_types());
         let progress = Progress::new(timeout);
         let (tell, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
@@ -87,6 +88,7 @@ impl CoordinatorCore {
 
     /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
+        self.replica.allow_module_types(view.has_module_types());
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
         self.view.store(view.clone());
         self.tracking.set_view(&view);

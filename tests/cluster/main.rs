@@ -33,6 +33,7 @@ mod limits;
 mod links;
 mod memory;
 mod mistakes;
+mod module_types;
 mod moving;
 mod one_redis;
 mod one_step;

@@ -209,6 +209,10 @@ impl RowSource for RegionRows<'_> {
         self.cache.stream_block()
     }
 
+    fn allows_module_types(&self) -> bool {
+        self.cache.allows_module_types()
+    }
+
     fn compact_limits(&self) -> CompactLimits {
         self.cache.compact_limits()
     }

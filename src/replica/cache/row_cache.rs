@@ -22,7 +22,7 @@
 use std::collections::VecDeque;
 use std::hint::black_box;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -62,6 +62,7 @@ pub struct RowCache {
     /// How many entries of a stream go at a time, as it is set.
     stream_block: AtomicU64,
     compact_limits: RwLock<CompactLimits>,
+    allows_module_types: AtomicBool,
 }
 
 /// A shard of the cache, aligned to its own CPU cache lines.
@@ -133,6 +134,7 @@ impl RowCache {
             access_stats: AccessStats::default(),
             stream_block: AtomicU64::new(100),
             compact_limits: RwLock::default(),
+            allows_module_types: AtomicBool::new(true),
         }
     }
 
@@ -154,6 +156,16 @@ impl RowCache {
     /// See [`RowSource::stream_block`](crate::model::RowSource::stream_block).
     pub fn stream_block(&self) -> u64 {
         self.stream_block.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether all members can store JSON documents and Bloom filters.
+    pub fn allow_module_types(&self, allowed: bool) {
+        self.allows_module_types.store(allowed, Ordering::Relaxed);
+    }
+
+    /// See [`RowSource::allows_module_types`](crate::model::RowSource::allows_module_types).
+    pub fn allows_module_types(&self) -> bool {
+        self.allows_module_types.load(Ordering::Relaxed)
     }
 
     /// See [`RowSource::compact_limits`](crate::model::RowSource::compact_limits).
