@@ -188,6 +188,8 @@ CLIENTS = {
         graph("Keys", "Keys of the whole cluster.", "none", ("db {{db}}", "max by (db) (redynamo_keys{S})")),
         graph("Found", "Part of the keys that reads asked for and found.", "percentunit", by_instance("rate(redynamo_key_hits_total{S}[R]) / (rate(redynamo_key_hits_total{S}[R]) + rate(redynamo_key_misses_total{S}[R]))")),
         graph("Expired", "Keys deleted because their deadline had passed.", "ops", by_instance("rate(redynamo_expired_keys_total{S}[R])")),
+        graph("Evicted", "Keys deleted to make room.", "ops", by_instance("rate(redynamo_evicted_keys_total{S}[R])")),
+        graph("Data and its bound", "Bytes of data before compression, and the bound above which keys are evicted (0: none).", "bytes", ("{{instance}}", "redynamo_data_bytes{S}"), ("bound {{instance}}", "redynamo_data_limit_bytes{S}")),
         graph("Messages", "Messages published, keyspace events among them.", "ops", by_instance("rate(redynamo_published_total{S}[R])")),
     ],
 }

@@ -404,7 +404,7 @@ mod tests {
             .filter(|line| line.contains(" # maxmemory-policy allkeys-lru: "))
             .collect();
         assert!(
-            matches!(doubts[..], [doubt] if doubt.contains("nothing is ever evicted")),
+            matches!(doubts[..], [doubt] if doubt.contains("set max-data")),
             "{lines:?}"
         );
     }

@@ -4,6 +4,7 @@
 pub mod budget;
 pub mod codec;
 pub mod crc64;
+pub mod eviction;
 pub mod extended;
 pub mod glob;
 pub mod headroom;

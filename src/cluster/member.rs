@@ -28,6 +28,7 @@ const UNDECIDED: u8 = 2;
 pub const FEATURES: u64 = REQUIRED_FEATURES
     | OUTCOMES
     | IDENTITY
+    | EVICTION
     | CLEAR_DOTS
     | BACKUP_CATALOG
     | STEPS
@@ -45,6 +46,9 @@ pub const CLEAR_DOTS: u64 = 1 << 15;
 
 /// The node answers [`crate::peer::Request::BackupCatalog`].
 pub const BACKUP_CATALOG: u64 = 1 << 17;
+
+/// The node evicts keys, and answers [`crate::peer::Request::Fill`].
+pub const EVICTION: u64 = 1 << 25;
 
 /// The node reads backups that are compressed and hold users.
 pub const BACKUP_FORMAT_2: u64 = 1 << 23;

@@ -17,8 +17,8 @@ pub use change::{LayoutChange, LayoutStep};
 pub use detector::{Detector, DiskRoom, Doubt, Health, Opinion, Verdict};
 pub use layouts::{InForce, Layouts, Placement, ProposalError, Subject};
 pub use member::{
-    BACKUP_CATALOG, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, FEATURES, IDENTITY, Member, MemberState,
-    Membership, OUTCOMES, SHARED_STATE, SPREADS_COORDINATORS, STEPS, is_supported,
+    BACKUP_CATALOG, BACKUP_FORMAT_2, CLEAR_DOTS, Digest, EVICTION, FEATURES, IDENTITY, Member,
+    MemberState, Membership, OUTCOMES, SHARED_STATE, SPREADS_COORDINATORS, STEPS, is_supported,
 };
 pub use outlook::{Outlook, Uptimes};
 pub use slots::{SlotMap, SlotRange};

@@ -4,7 +4,7 @@
 //! expiry before and after) and from the command's declaration, so no command can forget one. If a
 //! write finds an expired key that was not yet deleted, `expired` is published first.
 //!
-//! Deliberately absent: `keymiss` (reads are not watched), `evicted` and what modules do, of which there is none here.
+//! Deliberately absent: `keymiss` (reads are not watched) and what modules do, of which there is none here.
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -43,6 +43,8 @@ impl Classes {
     pub const SORTED_SET: Classes = Classes(1 << 7);
     /// `x`: what has expired.
     pub const EXPIRED: Classes = Classes(1 << 8);
+    /// `e`: what was evicted.
+    pub const EVICTED: Classes = Classes(1 << 24);
     /// `t`
     pub const STREAM: Classes = Classes(1 << 9);
     /// `n`: keys that were not there before.
@@ -50,7 +52,7 @@ impl Classes {
 
     /// As `notify-keyspace-events` spells them; letters that name nothing that happens here are passed over.
     pub fn of(text: &str) -> Classes {
-        const ALL: &str = "g$lshzxt";
+        const ALL: &str = "g$lshzxet";
         let letters = text.chars().flat_map(|letter| match letter {
             'A' => ALL.chars().collect::<Vec<_>>(),
             letter => vec![letter],
@@ -71,6 +73,7 @@ impl Classes {
             'h' => Classes::HASH,
             'z' => Classes::SORTED_SET,
             'x' => Classes::EXPIRED,
+            'e' => Classes::EVICTED,
             't' => Classes::STREAM,
             'n' => Classes::NEW,
             _ => Classes::default(),
@@ -191,6 +194,10 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                     add(Classes::GENERIC, from.into());
                     return events;
                 }
+                Some(Events::Evicts) => {
+                    add(Classes::EVICTED, word(b"evicted"));
+                    return events;
+                }
                 Some(Events::Inner) => return events,
                 Some(Events::Edits(_) | Events::Computed(_)) => true,
                 Some(
@@ -218,7 +225,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(Events::Moves(_, to)) => add(Classes::GENERIC, to.into()),
                 Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
-                Some(Events::Inner | Events::StoringInner) => {}
+                Some(Events::Inner | Events::StoringInner | Events::Evicts) => {}
                 _ if spec.has(Mark::MayAddNothing) && became.looks_as_before(now) => {}
                 Some(
                     Events::Writes(_)

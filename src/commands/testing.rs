@@ -13,6 +13,7 @@ use redynamo::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
 use redynamo::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
+use redynamo::commands::core::operator::HotkeysRequest;
 use redynamo::commands::core::session::{Session, Subscription};
 use redynamo::commands::core::spec::Handler;
 use redynamo::commands::dynamo::operate::OperatorRequest;
@@ -217,6 +218,9 @@ impl Host for FakeHost {
         }
         *self.asked.lock().unwrap() = Some(asked.clone());
         Ok(Reply::ok())
+    }
+    fn hotkeys(&self, _: HotkeysRequest) -> Answer {
+        Ok(Reply::Nil)
     }
     fn purge_memory(&self) {}
     fn sync(&self) {

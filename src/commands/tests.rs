@@ -527,8 +527,8 @@ fn extent(argument: &Argument) -> (usize, bool) {
 
 #[test]
 fn arity_follows_from_the_syntax() {
-    // Redis lets these have arguments that it does not look at.
-    let lax = ["quit", "psync", "replconf"];
+    // Redis lets these have arguments that it does not look at, or counts them in the command itself.
+    let lax = ["quit", "psync", "replconf", "hotkeys|start"];
     for spec in everything()
         .filter(|spec| spec.children.is_empty() && !lax.contains(&spec.full_name().as_str()))
     {

@@ -107,10 +107,10 @@ pub(super) fn doubts(values: &Values) -> Vec<String> {
     let evicts = text("maxmemory") != "0" && text("maxmemory-policy") != "noeviction";
     let doubts = [
         (
-            evicts,
+            evicts && text("max-data") == "0",
             format!(
-                "maxmemory-policy {}: nothing is ever evicted here. maxmemory bounds the process; all keys stay on disk \
-                 until they are deleted or expire, so give keys that may go a time to live",
+                "maxmemory-policy {}: keys are evicted only when the disk is nearly full. maxmemory bounds the process: \
+                 set max-data to bound the data",
                 text("maxmemory-policy")
             ),
         ),
@@ -200,7 +200,7 @@ mod tests {
         let cases = [
             (
                 "maxmemory 100mb\nmaxmemory-policy allkeys-lru",
-                "maxmemory-policy allkeys-lru: nothing is ever evicted",
+                "maxmemory-policy allkeys-lru: keys are evicted only when",
             ),
             ("cluster-enabled yes", "set cluster-port"),
             ("min-replicas-to-write 1", "write-quorum"),

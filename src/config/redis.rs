@@ -15,7 +15,7 @@ const UNSIGNED: i128 = u64::MAX as i128;
 
 const DISKLESS_LOAD: &[&str] = &["disabled", "on-empty-db", "swapdb"];
 const ENDPOINT: &[&str] = &["ip", "hostname", "unknown-endpoint"];
-const EVICTION: &[&str] = &[
+pub(super) const EVICTION: &[&str] = &[
     "volatile-lru",
     "volatile-lfu",
     "volatile-random",
@@ -169,8 +169,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ignored("lazyfree-lazy-server-del", SettingKind::Bool, "no", Live),
     ignored("lazyfree-lazy-user-del", SettingKind::Bool, "no", Live),
     ignored("lazyfree-lazy-user-flush", SettingKind::Bool, "no", Live),
-    ignored("lfu-decay-time", int(0, INT), "1", Live),
-    ignored("lfu-log-factor", int(0, INT), "10", Live),
     ignored("list-compress-depth", int(0, INT), "0", Live),
     ignored("list-max-listpack-size", int(-INT - 1, INT), "-2", Live)
         .alias("list-max-ziplist-size"),
@@ -189,14 +187,6 @@ pub(super) const IGNORED: &[Directive] = &[
         .alias("primaryuser"),
     ignored("maxmemory-clients", SettingKind::BytesOrPercent, "0", Live),
     ignored("maxmemory-eviction-tenacity", int(0, 100), "10", Live),
-    ignored(
-        "maxmemory-policy",
-        SettingKind::Choice(EVICTION),
-        "noeviction",
-        Live,
-    )
-    .cluster_wide(),
-    ignored("maxmemory-samples", int(1, INT), "5", Live),
     ignored("min-replicas-max-lag", int(0, INT), "10", Live).alias("min-slaves-max-lag"),
     ignored("min-replicas-to-write", int(0, INT), "0", Live).alias("min-slaves-to-write"),
     ignored("no-appendfsync-on-rewrite", SettingKind::Bool, "no", Live),

@@ -425,7 +425,22 @@ const DATA: &[Directive] = &[
         .doc("Seconds between two scrubs, which read all stored data in the background to find damage. 0: only on request."),
     ours("maxmemory", bytes(0, u64::MAX as i128), "0", Live)
         .reload(Reload::Memory)
-        .doc("Memory of the process, 128mb at least; the data is on disk, never evicted. 0: a quarter of what there is."),
+        .doc("Memory of the process, 128mb at least; the data is on disk, see max-data. 0: a quarter of what there is."),
+    ours("max-data", SettingKind::BytesOrPercent, "0", Live)
+        .cluster_wide()
+        .doc("Data that each node may hold, before compression: a size, or a share of its disk such as 40%. 0: no limit."),
+    ours("maxmemory-policy", SettingKind::Choice(redis::EVICTION), "noeviction", Live)
+        .cluster_wide()
+        .doc("Which keys are evicted above max-data or on a nearly full disk, such as allkeys-lru. noeviction refuses writes."),
+    ours("maxmemory-samples", int(1, INT), "5", Live)
+        .cluster_wide()
+        .doc("Keys that are compared for each one that is evicted; more than 64 count as 64."),
+    ours("lfu-log-factor", int(0, INT), "10", Live)
+        .cluster_wide()
+        .doc("How slowly the counter of a key's uses grows under an LFU policy."),
+    ours("lfu-decay-time", int(0, INT), "1", Live)
+        .cluster_wide()
+        .doc("Minutes after which all those counters fall by one. 0: never."),
     ours("max-in-flight", bytes(0, u64::MAX as i128), "0", Live)
         .doc("Memory for requests and replies of 1 MB and more; what does not fit is refused. 0: a quarter of maxmemory if that \
               is set, else 60 % of what there is."),

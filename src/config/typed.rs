@@ -12,6 +12,7 @@ use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
 use super::value::SettingKind;
+use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
 use crate::model::compact::{CompactLimits, Listpack};
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -166,8 +167,10 @@ pub struct Config {
     pub stream_block: u64,
     /// Up to which sizes collections count as compact.
     pub compact_limits: CompactLimits,
-    /// Whether it is counted how often keys are used: `maxmemory-policy` names an LFU policy.
-    pub counts_accesses: bool,
+    /// When keys are evicted, and which.
+    pub eviction: EvictionRules,
+    /// The name of the eviction policy.
+    pub maxmemory_policy: String,
     /// Milliseconds from which LATENCY keeps what took long; 0: nothing.
     pub latency_threshold_ms: u64,
     /// Whether it is shown how long calls of each command took.
@@ -314,7 +317,14 @@ impl Config {
             slowlog_max_len: values.number("slowlog-max-len")?,
             stream_block: values.number("stream-node-max-entries")?,
             compact_limits: compact_limits(values)?,
-            counts_accesses: values.named("maxmemory-policy").ends_with("lfu"),
+            eviction: EvictionRules {
+                policy: EvictionPolicy::named(values.named("maxmemory-policy")),
+                max_data: MaxData::parse(values.named("max-data")),
+                samples: values.number("maxmemory-samples")?,
+                log_factor: values.number("lfu-log-factor")?,
+                decay_minutes: values.number("lfu-decay-time")?,
+            },
+            maxmemory_policy: values.owned("maxmemory-policy"),
             latency_threshold_ms: values.number("latency-monitor-threshold")?,
             latency_tracking: values.yes("latency-tracking"),
             latency_percentiles: values.owned("latency-tracking-info-percentiles"),

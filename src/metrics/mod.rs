@@ -286,6 +286,7 @@ counts! {
     DEPOSALS = "redynamo_deposals_total", "Writes of this node that met a later coordinator.";
     CONFLICTS = "redynamo_conflicts_total", "Conditional writes of this node that met versions which it had not seen.";
     EXPIRED_KEYS = "redynamo_expired_keys_total", "Keys deleted because their deadline had passed.";
+    EVICTED_KEYS = "redynamo_evicted_keys_total", "Keys that this node has evicted to make room, as their coordinator.";
     GAPS = "redynamo_gaps_total", "Deltas that came before an earlier one of the same row.";
     HINTS_SKIPPED = "redynamo_hints_skipped_total", "Deltas kept for an owner that is away without a hint, since there were too many or the delta was too large.";
     HINTS_DELIVERED = "redynamo_hints_delivered_total", "Hints that their owners, back again, have acknowledged.";
@@ -417,6 +418,8 @@ families! {
     STORAGE_CACHE_BYTES: Gauge = "redynamo_storage_cache_bytes" [], "Bytes in the store's cache of blocks.";
     STORAGE_CACHE_LIMIT_BYTES: Gauge = "redynamo_storage_cache_limit_bytes" [], "Most bytes that the store's cache of blocks may take.";
 
+    DATA_BYTES: Gauge = "redynamo_data_bytes" [], "Bytes of the data that this node owns, before compression.";
+    DATA_LIMIT_BYTES: Gauge = "redynamo_data_limit_bytes" [], "The bound on them: max-data, or less on a nearly full disk; 0 for none.";
     DISK_FREE_BYTES: Gauge = "redynamo_disk_free_bytes" [], "Bytes that are free on the disk of the data directory.";
     DISK_SIZE_BYTES: Gauge = "redynamo_disk_size_bytes" [], "Bytes that the disk of the data directory has.";
     DISK_LEAST_BYTES: Gauge = "redynamo_disk_free_limit_bytes" [], "With fewer bytes free than this the node takes in deletions only; with half of it nothing.";

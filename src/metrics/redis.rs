@@ -36,7 +36,7 @@ families! {
     DB_KEYS: Gauge = "redis_db_keys" ["db"], "Keys by database, of those that this node coordinates: the sum of all nodes is what the cluster has.";
     DB_KEYS_EXPIRING: Gauge = "redis_db_keys_expiring" ["db"], "Of these, keys that have a deadline.";
     EXPIRED_KEYS: Counter = "redis_expired_keys_total" [], "Keys deleted because their deadline had passed.";
-    EVICTED_KEYS: Counter = "redis_evicted_keys_total" [], "Always 0: data is on disk, and never evicted.";
+    EVICTED_KEYS: Counter = "redis_evicted_keys_total" [], "Keys that this node has evicted to make room.";
 
     CONNECTED_SLAVES: Gauge = "redis_connected_slaves" [], "Always 0: no node is another's replica.";
     LAST_SAVE: Gauge = "redis_rdb_last_save_timestamp_seconds" [], "When all that was written was last known to be on disk.";

@@ -72,6 +72,13 @@ pub fn kind_of_head(head: &Cell, now: u64) -> Option<Kind> {
     last.map(|part| part.kind).or_else(text)
 }
 
+/// When a key was last written, in milliseconds since the epoch.
+pub fn written_ms(head: &Cell) -> Option<u64> {
+    let parts = head.summary().into_iter().flat_map(|it| &it.parts);
+    let versions = head.versions().iter().map(|version| version.stamp.ms());
+    versions.chain(parts.map(|part| part.latest)).max()
+}
+
 /// Whether a key was there until its deadline, and nothing has taken its place.
 pub fn has_ended(head: &Cell, now: u64) -> bool {
     let may_end = |version: &Version| match &version.payload {

@@ -206,12 +206,20 @@ pub trait RowSource {
 /// How a key was used lately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeyUsage {
-    /// When it was last used, in milliseconds since the epoch, rounded down to seconds.
+    /// When it was last used, in milliseconds since the epoch, rounded down.
     pub last_ms: Option<u64>,
     /// Redis' logarithmic counter, if frequencies are counted.
     pub frequency: Option<u8>,
     /// Whether `RESTORE` gave the time, which then counts although the key was written later.
     pub backdated: bool,
+}
+
+impl KeyUsage {
+    /// When the key was last used, given when it was last written.
+    pub fn used_ms(&self, written_ms: u64) -> u64 {
+        let counts = |last: &u64| self.backdated || *last > written_ms;
+        self.last_ms.filter(counts).unwrap_or(written_ms)
+    }
 }
 
 /// Rows of one database at one moment.

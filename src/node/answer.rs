@@ -205,6 +205,9 @@ impl Node {
                 count,
                 of,
             } => self.scan(region, from, count, of),
+            Request::Fill { is_urgent } => {
+                now(Response::Fill(self.evictor.answer(from, is_urgent)))
+            }
             Request::Tally(regions) => {
                 let coordinator = self.coordinator.clone();
                 async move {

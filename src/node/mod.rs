@@ -10,6 +10,7 @@ mod catch_up;
 mod current;
 mod deltas;
 mod describe;
+mod eviction;
 mod former_addresses;
 mod gossip;
 mod handoff;
@@ -38,6 +39,7 @@ pub use self::backup::{
 pub use self::catch_up::CatchUp;
 pub use self::current::CurrentNode;
 pub use self::describe::{Describes, NoDescription};
+pub use self::eviction::{DiskFigures, Evictor};
 pub use self::gossip::Gossip;
 pub use self::handoff::Handoff;
 pub use self::layout::{LayoutChanges, LayoutError, Transfer, Wish};
@@ -126,6 +128,8 @@ pub struct Node {
     pub backups: Arc<Backups>,
     /// Small periodic jobs.
     pub chores: Arc<Chores>,
+    /// Eviction.
+    pub evictor: Arc<Evictor>,
     missed_updates: MissedUpdates,
     delayed: DelayedAnswers,
     concluding: intents::Concluding,
@@ -209,6 +213,7 @@ impl Node {
             catch_up: CatchUp::new(&core, &liveness, &members, &gossip, &sync_schedule),
             backups: Backups::new(&core, &members, &handoff),
             chores: Chores::new(&core),
+            evictor: Evictor::new(&core),
             missed_updates: MissedUpdates::new(),
             delayed: DelayedAnswers::default(),
             concluding: Default::default(),

@@ -253,6 +253,10 @@ impl Request {
                 request.encode(out);
             }
             Request::Describe => out.put_u8(39),
+            Request::Fill { is_urgent } => {
+                out.put_u8(69);
+                is_urgent.encode(out);
+            }
             Request::Await(awaited) => {
                 out.put_u8(34);
                 awaited.put(out);
@@ -420,6 +424,9 @@ impl Request {
             53 => Request::Writing(read_all(reader, |reader| reader.u16().map(Partition))?),
             61 => Request::Step(Box::new(Wire::decode(reader)?)),
             39 => Request::Describe,
+            69 => Request::Fill {
+                is_urgent: Wire::decode(reader)?,
+            },
             34 => Request::Await(Awaited::read(reader)?),
             35 => Request::Leave(reader.u64()?),
             36 => Request::Part(reader.u64()?),

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::awaited::Awaited;
 use super::batch::{Acknowledgement, ChangeBatch};
 use super::export::FeedStep;
+use super::fill::FillReport;
 use super::idempotency::IdempotencyId;
 use super::question::RowQuestion;
 use super::refusal::PeerRefusal;
@@ -183,6 +184,11 @@ pub enum Request {
     },
     /// Tallies of regions.
     Tally(Vec<Region>),
+    /// How full are you?
+    Fill {
+        /// My clients are running out of credit: evict now.
+        is_urgent: bool,
+    },
     /// Clear these regions, as their coordinator.
     Clear {
         /// Which.
@@ -367,6 +373,8 @@ pub enum Response {
     Settings(Vec<SettingRecord>),
     /// Sums of tallies.
     Tally(Tally),
+    /// How full I am.
+    Fill(FillReport),
     /// What I know of users now.
     Users {
         /// All of them, if they were asked for.

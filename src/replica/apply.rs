@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 pub(super) use self::several::RegionDraft;
 use self::storing::put;
 use super::cache::ranks::Moved;
+use super::data_size::DataSize;
 use super::doubt::version_names_unissued;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
@@ -59,6 +60,7 @@ struct ReadyRows {
     marks: SmallVec<[(u128, u128); 1]>,
     others: Others,
     moved: Moved,
+    growth: DataSize,
 }
 
 impl ReadyRows {
@@ -521,14 +523,16 @@ impl Replica {
                 .syncs_in_flight
                 .note_gone(&gone_with(&row_update, gained));
         }
+        let mut growth = DataSize::default();
         let (mut heads, mut others, moved) = if row_update.iter().all(RowUpdate::is_alone) {
             (row_update, Others::new(), Moved::new())
         } else {
-            self.with_summaries(state, row_update)?
+            self.with_summaries(state, row_update, &mut growth)?
         };
         for head in &mut heads {
             let shown = state.clear.is_none().then_some(&*head.before);
             self.page(state, pages, (&head.row, shown), &mut head.after)?;
+            growth.count_head(&head.row, &head.before, &head.after);
         }
         for (row, cell) in &mut others {
             self.page(state, pages, (row, None), cell)?;
@@ -560,6 +564,7 @@ impl Replica {
             marks,
             others,
             moved,
+            growth,
         })
     }
 
@@ -577,7 +582,9 @@ impl Replica {
             marks,
             others,
             moved,
+            growth,
         } = ready;
+        state.size.add(&growth);
         state.last = ticket;
         for (head, (hash, difference)) in heads.into_iter().zip(marks) {
             state
@@ -665,6 +672,7 @@ impl Replica {
             cell,
         );
         state.count(token, &Cell::default(), cell);
+        state.size.count_head(row, &Cell::default(), cell);
     }
 }
 

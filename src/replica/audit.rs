@@ -94,6 +94,7 @@ impl Replica {
                 );
             }
             self.take_in(&mut derived, row, cell);
+            derived.size.count_element(row, &Cell::default(), cell);
         }
         // See rule 9 (digests).
         let counts = |state: &RegionState| Tally {
@@ -108,6 +109,12 @@ impl Replica {
         check!(
             state.tree.root() == derived.tree.root(),
             "the Merkle tree of {region} is not that of its rows"
+        );
+        check!(
+            state.size == derived.size,
+            "{region} counts {:?}, and stores {:?}",
+            state.size,
+            derived.size
         );
         // See rule 10 (expiry).
         check!(

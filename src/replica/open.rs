@@ -272,6 +272,7 @@ impl Replica {
             self.overgrown.note(region, row.clone());
         }
         if !RowKey::is_head(&row) {
+            state.size.count_element(&row, &Default::default(), &cell);
             return Ok(cell
                 .versions()
                 .iter()

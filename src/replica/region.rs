@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 use super::cache::pending::PendingRows;
 use super::cache::queue_ends::QueueEndCache;
 use super::cache::ranks::Ranks;
+use super::data_size::DataSize;
 use super::identity::ActorLife;
 use super::long_work::{Effort, Stop};
 use super::reclaim::expiry_index::{ExpiryIndex, end_of};
@@ -61,6 +62,8 @@ pub struct RegionState {
     pub tree: HashTree,
     /// Counts of the visible rows; when the first of them ends, only [`RegionState::tally`] says.
     counts: Tally,
+    /// The size of the rows.
+    pub size: DataSize,
     /// When the visible rows end.
     pub expiry_index: ExpiryIndex,
     /// Whether the stored record lacks something that only notes have.
@@ -329,6 +332,7 @@ impl RegionState {
             incarnation: self.incarnation,
             tree: HashTree::new(),
             counts: self.counts,
+            size: DataSize::default(),
             expiry_index: ExpiryIndex::of_moves(),
             noted: false,
             under: self.under,
@@ -383,6 +387,7 @@ impl RegionState {
             siblings: count(|it| it.siblings),
             next_deadline: 0,
         };
+        self.size.add(&part.size);
         self.expiry_index.rejoin(&part.expiry_index);
         self.noted |= part.noted;
         self.pending.get_mut().rejoin(part.pending.get_mut());
@@ -431,6 +436,7 @@ impl RegionState {
     pub fn reset_derived(&mut self) {
         self.tree = HashTree::new();
         self.counts = Tally::default();
+        self.size.hide_all();
         self.expiry_index = ExpiryIndex::default();
         self.ranks = RefCell::default();
     }

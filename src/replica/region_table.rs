@@ -230,7 +230,7 @@ impl RegionTable {
     }
 
     /// Waits for a lock for as long as it is normally held, and not at all for long work.
-    fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
+    pub fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         (0..STEPS)
             .take_while(|_| !self.long_work.holds_whole(region))
             .find_map(|_| self.state(region).try_lock_for(USUAL / STEPS))

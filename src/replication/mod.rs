@@ -18,6 +18,7 @@ pub mod blocking;
 mod change_stream;
 mod clears;
 mod detour;
+mod evict;
 pub mod export;
 mod finished;
 pub mod former_scripts;
@@ -48,6 +49,7 @@ pub mod under_way;
 mod vetted;
 pub mod wait;
 pub mod write;
+pub mod write_credit;
 mod wrote;
 
 use std::ops::Deref;
@@ -172,6 +174,8 @@ pub struct Coordinator {
     lost_copies: lost_copies::LostCopies,
     /// What is being coordinated or forwarded.
     pub load: Arc<Load>,
+    /// What clients may write before eviction has to catch up.
+    pub credit: write_credit::WriteCredit,
     /// Fan-outs that continue after their reply.
     behind: Arc<Load>,
     /// The scripts that this node has met.
@@ -248,6 +252,7 @@ impl Coordinator {
             uptimes: Uptimes::default(),
             lost_copies: lost_copies::LostCopies::default(),
             load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
+            credit: write_credit::WriteCredit::default(),
             behind: Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND),
             audience: OnceLock::new(),
             unconfirmed_lines: Arc::default(),

@@ -32,7 +32,7 @@ use crate::base::id::ActorId;
 use crate::cluster::Membership;
 use crate::config::{Config, Settings};
 use crate::metrics;
-use crate::node::{CurrentNode, Node};
+use crate::node::{CurrentNode, DiskFigures, Node};
 use crate::replica::{Intake, Replica};
 use crate::server::{DiskSpace, Server};
 use crate::storage::room::Room;
@@ -323,6 +323,15 @@ impl Keeper {
             size: room.size,
             least: needs.all(),
         });
+        if !self.server.is_starting() {
+            self.current.get().evictor.note_disk(DiskFigures {
+                size: room.size,
+                free: room.free,
+                stored: usage.disk_bytes,
+                reserve: needs.to_resume(),
+                is_compacting: usage.compactions_running + usage.flushes_pending > 0,
+            });
+        }
         Some(Left { room, needs })
     }
 

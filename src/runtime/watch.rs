@@ -86,6 +86,13 @@ impl DiskNeeds {
         }
     }
 
+    /// Bytes with which all changes are accepted again, and the store has room for its work.
+    pub fn to_resume(self) -> u64 {
+        [self.least / 4, self.unwritten, self.merging]
+            .into_iter()
+            .fold(self.least, u64::saturating_add)
+    }
+
     /// Which changes to accept with `free` bytes left, given the previous level `before`. A
     /// restriction is lifted only with some margin, so that it does not flap.
     pub fn intake(&self, free: u64, before: Intake) -> Intake {

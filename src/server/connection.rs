@@ -8,6 +8,7 @@
 //! large as its largest step. No `arc_swap` guard is held while waiting, since a thread has eight and further loads
 //! take the slow path.
 
+mod credit;
 mod exchange;
 mod large_replies;
 mod moving;
@@ -42,6 +43,7 @@ use self::waiting::Waiting;
 use super::Server;
 use super::clients::Client;
 use super::dispatch::{TouchedKeys, touched};
+use super::observe::key_costs::MeteredCalls;
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
@@ -50,7 +52,7 @@ use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{Host, Pause};
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
-use crate::commands::{CommandError, Session, Spec};
+use crate::commands::{Call, CommandError, Session, Spec};
 use crate::config::Requirement;
 use crate::metrics;
 use crate::node::Node;
@@ -86,6 +88,8 @@ struct Running {
     held: Option<HeldArguments>,
     /// Its trace, if it is traced, and whether that goes to a collector.
     trace: Option<(Trace, bool)>,
+    /// Set while `HOTKEYS` measures.
+    metered: Option<Box<MeteredCalls>>,
 }
 
 impl Running {
@@ -96,6 +100,7 @@ impl Running {
             began,
             held: None,
             trace: None,
+            metered: None,
         }
     }
 }
@@ -389,7 +394,11 @@ impl Connection {
             return None;
         }
         let has_turn = self.waiting.is_empty() || self.may_overlap(spec, &args);
-        if !has_turn || self.server.is_paused() || node.replica().is_behind() {
+        if !has_turn
+            || self.server.is_paused()
+            || node.replica().is_behind()
+            || !self.try_pay(node, spec, &args)
+        {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
         }
         self.start_one(node, called, args, began)
@@ -414,6 +423,9 @@ impl Connection {
                 .wait_out_pause(node, &self.client, &[(spec, &args)])
                 .await;
         }
+        if let Err(full) = self.pay(node, spec, &args).await {
+            return self.refuse(full, began);
+        }
         node.replica().keep_up().await;
         if let Some(rest) = self.start_one(node, called, args, began) {
             rest.await;
@@ -437,6 +449,8 @@ impl Connection {
         let held = self.server.slow.hold(spec, &args);
         let may_wait = self.may_wait(spec, &args);
         self.server.hot.see(spec, &args);
+        let call = spec.map(|spec| Call { spec, args: &args });
+        let metered = self.server.key_costs.begin(call);
         let exported = self.server.spans.draw();
         let followed = exported || explains(spec) || (held.is_some() && self.server.slow.follows());
         let trace = followed.then(|| (Trace::begin_after(began.elapsed()), exported));
@@ -455,6 +469,7 @@ impl Connection {
             began: *began,
             held,
             trace,
+            metered,
         };
         match may_wait {
             Some(waiting) => Some(Box::pin(
@@ -569,6 +584,20 @@ impl Connection {
             self.server.stats.error(text);
         }
         let wanted = self.session.wants_reply() || matches!(reply, Reply::Several(_));
+        match running.metered.filter(|_| running.spec.is_some()) {
+            None => self.put_if(wanted, reply),
+            Some(calls) => {
+                let written = |it: &Self| (it.output.len() + it.large_bytes()) as u64;
+                let (weights, before) = (calls.weights(&reply), written(self));
+                self.put_if(wanted, reply);
+                let bytes = written(self).saturating_sub(before);
+                self.server.key_costs.end(&calls, took, bytes, &weights);
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn put_if(&mut self, wanted: bool, reply: Reply) {
         let has_long = reply.has_long();
         match reply {
             _ if !wanted => {}

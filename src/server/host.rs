@@ -14,6 +14,7 @@ use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
 use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
+use crate::commands::core::operator::HotkeysRequest;
 use crate::commands::core::session::Subscription;
 use crate::commands::dynamo::operate::OperatorRequest;
 use crate::commands::events::Classes;
@@ -287,6 +288,10 @@ impl Host for Server {
         }));
     }
 
+    fn hotkeys(&self, request: HotkeysRequest) -> Answer {
+        self.key_costs.answer(request)
+    }
+
     fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String> {
         self.answer_operator(asked)
     }
@@ -384,7 +389,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .scripts
         .running
         .set_timeout(config.script_timeout_ms);
-    node.replica().access_stats().count(config.counts_accesses);
+    node.evictor.configure(config.eviction);
     node.replica().set_stream_block(config.stream_block);
     node.replica().set_compact_limits(config.compact_limits);
     node.coordinator

@@ -85,6 +85,7 @@ impl MemoryShares {
         let replica = node.replica();
         replica.pages().budget().set_limit(as_size(self.in_flight));
         replica.committer().set_limit_at_most(self.part(16));
+        node.evictor.limit_stats(self.all / 16);
         node.coordinator
             .limit_queues(self.part(4), self.part(16), self.part(64));
     }

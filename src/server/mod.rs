@@ -66,6 +66,7 @@ use self::clients::Clients;
 use self::command_by_command::FallbackScripts;
 use self::logins::Logins;
 use self::observe::hot::HotKeys;
+use self::observe::key_costs::KeyCosts;
 use self::observe::sampler::Samples;
 use self::observe::slow::SlowLog;
 use self::observe::spans::Spans;
@@ -121,6 +122,8 @@ pub struct Server {
     pub slow: SlowLog,
     /// Which keys are used most.
     pub hot: HotKeys,
+    /// What `HOTKEYS` measures.
+    key_costs: KeyCosts,
     /// Traces for the OpenTelemetry collector.
     pub spans: Spans,
     /// The spikes that `LATENCY` shows.
@@ -180,6 +183,7 @@ impl Server {
             current,
             slow: SlowLog::new(&settings.config()),
             hot: HotKeys::default(),
+            key_costs: KeyCosts::default(),
             spans: Spans::new(&settings.config()),
             settings,
             cluster_values: Mutex::default(),

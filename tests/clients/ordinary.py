@@ -119,7 +119,7 @@ def include_flag():
 
 def eviction_policy():
     with node("--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"):
-        has(read("output"), "allkeys-lru: nothing is ever evicted")
+        has(read("output"), "allkeys-lru: keys are evicted only when")
 
 
 def relative_logfile():

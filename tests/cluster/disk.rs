@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::backup::noise;
 use super::bucket::{fails, succeeds};
+use super::eviction::figure;
 use super::process::{ALONE, Cluster, Node, TIMEOUT};
 use super::wire::{Value, Wire, request};
 
@@ -129,6 +130,27 @@ fn check_keys(wire: &mut Wire, count: usize) {
             wire.call(&["STRLEN", &format!("key:{n}")]),
             Value::Int(4000),
             "key:{n}, which was acknowledged"
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs root, to mount a small disk"]
+fn a_cache_evicts_before_its_disk_refuses_a_write() {
+    let (_dir, _disk, node) = on_a_small_disk(48, &["--maxmemory-policy", "allkeys-lru"]);
+    let (mut wire, value) = (node.wire(), noise(1, 8192));
+    for mib in 0..150 {
+        let set = |n| request(&["SET", &format!("key:{mib}:{n}"), &value]);
+        for reply in wire.pipeline(&(0..128).map(set).collect::<Vec<_>>()) {
+            assert_eq!(reply, "OK".into(), "after {mib} MB");
+        }
+        let (used, evicted) = (
+            figure(&mut wire, "used_data"),
+            figure(&mut wire, "evicted_keys"),
+        );
+        assert!(
+            evicted == 0 || mib >= 16 && used > 8 << 20,
+            "{used} bytes are left of {mib} MB"
         );
     }
 }

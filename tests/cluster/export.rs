@@ -3,5 +3,5 @@
 mod data;
 mod file;
 mod migrate;
-mod redis;
+pub mod redis;
 mod replica;

@@ -18,7 +18,8 @@ pub const OPTIONS: &[&str] = &[
 ];
 
 /// Each file, and the variable that names the server whose replies it holds.
-const FILES: [(&str, &str); 4] = [
+const FILES: [(&str, &str); 5] = [
+    ("hotkeys", "REDIS_8"),
     ("string", "REDIS_8"),
     ("streams", "REDIS_8"),
     ("options", "REDIS_8"),

@@ -108,6 +108,10 @@ impl From<IncrError> for CommandError {
     }
 }
 
+/// A node is above `max-data`, and no key can be evicted. Clients know the first sentence.
+pub const DATA_FULL: &str =
+    "OOM command not allowed when used memory > 'maxmemory'. Here the bound is 'max-data'.";
+
 /// A command was sent before AUTH.
 pub const NO_AUTH: &str = "NOAUTH Authentication required.";
 /// An option or its place is wrong.

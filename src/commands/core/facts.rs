@@ -19,6 +19,10 @@ pub struct Facts {
     pub clients: ClientsFacts,
     /// Memory.
     pub memory: MemoryFacts,
+    /// The size of the data, and its bound.
+    pub eviction: EvictionFacts,
+    /// Whether `HOTKEYS` is measuring; `None` if it has no results either.
+    pub hotkeys: Option<bool>,
     /// Disk.
     pub persistence: PersistenceFacts,
     /// Activity counters.
@@ -35,6 +39,26 @@ pub struct Facts {
     pub keyspace: Vec<KeyspaceFacts>,
     /// This store's own section: names in snake case, texts without line ends.
     pub own: Vec<(&'static str, String)>,
+}
+
+/// The size of a node's data, and its bound.
+#[derive(Debug, Clone, Default)]
+pub struct EvictionFacts {
+    /// `maxmemory-policy`, if it evicts.
+    pub policy: Option<String>,
+    /// Bytes of data.
+    pub data: u64,
+    /// `max-data` in bytes, or less on a nearly full disk; 0 for no bound.
+    pub bound: u64,
+    /// Keys that this node has evicted.
+    pub evicted_keys: u64,
+}
+
+impl EvictionFacts {
+    /// The value of `maxmemory-policy`.
+    pub fn policy_name(&self) -> &str {
+        self.policy.as_deref().unwrap_or("noeviction")
+    }
 }
 
 /// Other servers that get data from this node.

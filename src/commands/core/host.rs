@@ -8,7 +8,7 @@ use super::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
 };
 use super::handling::Mark;
-use super::operator::OperatorRequest;
+use super::operator::{HotkeysRequest, OperatorRequest};
 use super::requests::News;
 use super::session::{Session, Subscription};
 use super::spec::{Group, Spec};
@@ -146,6 +146,9 @@ pub trait Host: Send + Sync {
 
     /// Answers an operator; every answer's shape is in the docs of the command that asks.
     fn operate(&self, asked: &OperatorRequest) -> Result<Reply, String>;
+
+    /// Answers `HOTKEYS`.
+    fn hotkeys(&self, request: HotkeysRequest) -> Answer;
 
     /// Stops the node once this returns. `now`: without waiting for replicas to catch up.
     fn shutdown(&self, now: bool);

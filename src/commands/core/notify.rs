@@ -29,6 +29,8 @@ pub enum Events {
     Moves(&'static str, &'static str),
     /// `expire` or `persist`.
     Expiry,
+    /// `evicted`, in the place of `del`.
+    Evicts,
     /// It is a part of another command, whose coordinator sends the events.
     Inner,
     /// Like `Inner`, but it sends `del`: only the key's node knows that there was a key.

@@ -1,7 +1,10 @@
-//! Parsed requests of an operator: members, syncs, backups and layouts.
+//! Parsed requests of an operator: members, syncs, backups, layouts and hot keys.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::errors::CommandError;
 use crate::base::id::{Db, Partition};
 
 /// What an operator asks a node.
@@ -42,6 +45,36 @@ pub enum OperatorRequest {
     Restore(Restore),
     /// The layout, or a change of it.
     Layout(OfLayout),
+}
+
+/// A subcommand of `HOTKEYS`.
+#[derive(Debug)]
+pub enum HotkeysRequest {
+    /// `START`. A running measurement is reported before an error in the options.
+    Start(Result<HotkeysOptions, CommandError>),
+    /// `STOP`.
+    Stop,
+    /// `GET`, with the slots to show if none were selected.
+    Get(BTreeSet<u16>),
+    /// `RESET`.
+    Reset,
+}
+
+/// The options of `HOTKEYS START`.
+#[derive(Debug)]
+pub struct HotkeysOptions {
+    /// Whether keys are ranked by time.
+    pub cpu: bool,
+    /// Whether they are ranked by network traffic.
+    pub net: bool,
+    /// How many keys are shown.
+    pub count: usize,
+    /// After how long the measurement ends by itself.
+    pub seconds: Option<u64>,
+    /// One command in so many counts for its keys.
+    pub sample: u64,
+    /// The only slots that count.
+    pub slots: Option<BTreeSet<u16>>,
 }
 
 /// What is to be restored, and how.

@@ -8,6 +8,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::elements::piece;
 use crate::commands::list;
+use crate::model::look::written_ms;
 use crate::model::{Look, View};
 use crate::resp::Reply;
 
@@ -77,25 +78,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
                     between policies at runtime LRU and LFU data will take some time to adjust."
             .into());
     }
-    let elements = cell
-        .summary()
-        .into_iter()
-        .flat_map(|local| &local.parts)
-        .map(|part| part.latest);
-    let written = cell
-        .versions()
-        .iter()
-        .map(|version| version.stamp.ms())
-        .chain(elements)
-        .max()
-        .unwrap_or(now);
-    let used = usage.last_ms.map_or(written, |last| {
-        if usage.backdated {
-            last
-        } else {
-            last.max(written)
-        }
-    });
+    let used = usage.used_ms(written_ms(&cell).unwrap_or(now));
     Ok(Reply::Int(
         i64::try_from(now.saturating_sub(used) / 1000).unwrap_or(i64::MAX),
     ))

@@ -129,11 +129,24 @@ impl Section {
     }
 }
 
+/// Shown only while `HOTKEYS` has results.
+const HOTKEYS: Section = Section {
+    title: "Hotkeys",
+    by_default: true,
+    fill: |facts, lines| {
+        lines.add(
+            "hotkeys-tracking-active",
+            u8::from(facts.hotkeys == Some(true)),
+        )
+    },
+};
+
 /// The sections that are asked for, by names in lower case, in Redis' order.
 pub fn render(facts: &Facts, asked: &[String]) -> String {
     let mut lines = Lines(String::with_capacity(8 * 1024));
     for section in SECTIONS
         .iter()
+        .chain(facts.hotkeys.and(Some(&HOTKEYS)))
         .filter(|section| section.is_asked_for(asked))
     {
         lines.begin(section.title);
@@ -250,8 +263,9 @@ fn memory(facts: &Facts, lines: &mut Lines) {
     lines.add("used_memory_functions", 0);
     lines.bytes("used_memory_scripts", memory.script_bytes);
     lines.bytes("maxmemory", memory.limit);
-    // Memory is a cache of what is on disk: no key is ever dropped for want of it.
-    lines.add("maxmemory_policy", "noeviction");
+    lines.add("maxmemory_policy", facts.eviction.policy_name());
+    lines.bytes("used_data", facts.eviction.data);
+    lines.bytes("max_data", facts.eviction.bound);
     fragmentation(facts, lines);
     lines.zeros(&[
         "mem_not_counted_for_evict",
@@ -358,10 +372,10 @@ fn stats(facts: &Facts, lines: &mut Lines) {
     lines.zeros(&[
         "expired_time_cap_reached_count",
         "expire_cycle_cpu_milliseconds",
-        "evicted_keys",
-        "evicted_clients",
     ]);
+    lines.add("evicted_keys", facts.eviction.evicted_keys);
     lines.zeros(&[
+        "evicted_clients",
         "total_eviction_exceeded_time",
         "current_eviction_exceeded_time",
     ]);

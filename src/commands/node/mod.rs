@@ -11,6 +11,7 @@ pub mod config;
 pub mod connection;
 pub mod debug;
 pub mod follow;
+pub mod hotkeys;
 pub mod info;
 pub mod latency;
 pub mod memory;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::acl;
 use super::info::{self, OWN_VERSION, REDIS_VERSION};
-use super::{command, config, debug, follow, latency, memory, sentinel, slowlog};
+use super::{command, config, debug, follow, hotkeys, latency, memory, sentinel, slowlog};
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{InScript, Mark};
@@ -41,6 +41,7 @@ pub static TABLE: &[Spec] = &[
         .arity(-1)
         .doc("Hands over to a replica; refused, since nodes are equal.", "6.2.0", "O(1)")
         .flags(ADMINS.and(Flags::STALE)),
+    container("HOTKEYS", "A container for commands that find the most used keys.", "8.6.0", hotkeys::TABLE),
     node("INFO", "[section [section ...]]", info::info)
         .arity(-1)
         .doc("Describes this node and what it did.", "1.0.0", "O(1)")

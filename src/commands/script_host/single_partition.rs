@@ -13,9 +13,10 @@ use bytes::Bytes;
 use crate::base::id::Db;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
+use crate::commands::core::errors::DATA_FULL;
 use crate::commands::core::handling::InScript;
 use crate::commands::core::outcome::Obstacle;
-use crate::commands::core::spec::Handler;
+use crate::commands::core::spec::{Flags, Handler};
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError};
 use crate::lua::{self, Called, Overseer, Program, ScriptHost};
@@ -28,6 +29,8 @@ use super::verify::{Caller, may_call, verify};
 pub struct Around<'a> {
     /// Whose rights it has; none for all rights.
     pub caller: Option<Caller<'a>>,
+    /// Whether its first write is refused if it adds data.
+    pub is_full: bool,
     /// Decides when the script must stop.
     pub overseer: Arc<dyn Overseer>,
     /// Called after each command, also after one that failed or used no rows.
@@ -197,6 +200,11 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
         {
             return Called::Answered(refused);
         }
+        if self.around.is_full && spec.flags.has(Flags::DENYOOM) {
+            return Called::Answered(Reply::error(DATA_FULL));
+        }
+        // A script that has begun to write is not stopped halfway.
+        self.around.is_full &= !spec.flags.has(Flags::WRITE);
         let answer = match spec.in_step() {
             Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
             Handler::Write(write) if self.covers(&call) => {

@@ -91,6 +91,10 @@ impl Response {
                 out.put_u8(24);
                 put_held(out, held);
             }
+            Response::Fill(report) => {
+                out.put_u8(69);
+                report.encode(out);
+            }
             Response::Step(response) => {
                 out.put_u8(36);
                 response.encode(out);
@@ -225,6 +229,7 @@ impl Response {
             8 => Response::Snapshot(read_snapshot(reader)?),
             9 => Response::Leaves(read_all(reader, Reader::u128)?),
             24 => Response::Held(read_held(reader)?),
+            69 => Response::Fill(Wire::decode(reader)?),
             36 => Response::Step(Box::new(Wire::decode(reader)?)),
             35 => Response::BackupCatalog(Box::new(CatalogEntry::decode(reader)?)),
             25 => Response::Backup(read_option(reader, |reader| {

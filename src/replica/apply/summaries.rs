@@ -17,6 +17,7 @@ use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
 use crate::replica::Replica;
 use crate::replica::cache::ranks::{Moved, moved_between};
 use crate::replica::cache::row_cache::without_hidden;
+use crate::replica::data_size::DataSize;
 use crate::replica::region::{RegionState, makes_siblings, row_hash};
 use crate::ring::slot::Token;
 
@@ -25,11 +26,12 @@ type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
 impl Replica {
     /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
-    /// index rows among them.
+    /// index rows among them. Adds the change of the elements' size to `growth`.
     pub(super) fn with_summaries(
         &self,
         state: &RegionState,
         row_update: SmallVec<[RowUpdate; 1]>,
+        growth: &mut DataSize,
     ) -> Result<WithSummaries, Fault> {
         let mut keys = Keys::default();
         for row_update in row_update {
@@ -80,6 +82,7 @@ impl Replica {
         {
             let hash = |row: &[u8], cell: &Cell| row_hash(self.hash_seed, row, cell);
             let clear = cleared_by(&before, &after);
+            let may_hide = state.clear.is_some() || before.is_ended() || after.is_ended();
             let mut summary = match summarize(&before, &after, &touched, &state.clock, hash) {
                 Some(summary) => summary,
                 None => {
@@ -109,6 +112,12 @@ impl Replica {
             {
                 if let Some(kind) = tag.kind().filter(|_| makes_siblings(&before, &after)) {
                     metrics::siblings_made(kind);
+                }
+                if may_hide {
+                    let stored = self.row_cache.load(&*self.store, &other)?;
+                    growth.count_element(&other, &stored, &after);
+                } else {
+                    growth.count_element(&other, &before, &after);
                 }
                 let shown = without_hidden(after.clone(), clear.as_ref());
                 let index = (

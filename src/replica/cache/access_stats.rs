@@ -1,184 +1,162 @@
-//! Access statistics (LRU, LFU).
+//! When keys were last used, and how often: for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`. Nothing of it is stored or replicated.
 //!
-//! When keys were last used, and how often: what OBJECT IDLETIME and FREQ answer, and redis-cli finds hot keys by.
-//!
-//! A fixed-size hash table with one entry per key; a colliding key takes the entry over. It knows
-//! the most recent keys, costs one cache line per command, and is neither stored nor replicated.
-//! Frequencies work as in Redis: a logarithmic counter that drops by one per idle minute.
+//! A small table has the second in which the most recent keys were used; a colliding key takes the entry over. Under an LRU or LFU
+//! policy a [`UsageTable`] covers all keys. That one outgrows the processor's caches, so other policies do without it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use arc_swap::ArcSwapOption;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::usage_table::UsageTable;
+use crate::base::eviction::{EvictionOrder, EvictionRules};
 use crate::base::id::Db;
 use crate::model::view::KeyUsage;
 
-/// Keys that can be known; a power of two.
-const PLACES: usize = 1 << 15;
-/// The counter of a key that was just met.
-const INITIAL: u8 = 5;
-/// While frequencies are not counted, the counter of a key whose time `RESTORE` gave.
-const BACKDATED: u8 = 0;
-/// How much harder each step of the counter is than the one before.
-const STEEPNESS: u64 = 10;
+/// Entries of the small table; a power of two.
+const RECENT_KEYS: usize = 1 << 15;
+/// The bits of an entry that come from the key's hash. The lowest 32 hold the second.
+const TAG: u64 = u64::MAX << 40;
+/// Set in an entry whose time `RESTORE` gave.
+const BACKDATED: u64 = 1 << 32;
 
-/// The table.
+/// Both tables.
 pub struct AccessStats {
-    places: Box<[AtomicU64]>,
-    /// Whether frequencies are counted.
-    counted: AtomicBool,
-    draws: AtomicU64,
-}
-
-/// What is in a place: 24 bits of the key's hash, its counter, and a time in seconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
-    tag: u32,
-    counter: u8,
-    at: u32,
-}
-
-impl Place {
-    fn of(packed: u64) -> Place {
-        Place {
-            tag: (packed >> 40) as u32,
-            counter: (packed >> 32) as u8,
-            at: packed as u32,
-        }
-    }
-
-    fn packed(self) -> u64 {
-        u64::from(self.tag) << 40 | u64::from(self.counter) << 32 | u64::from(self.at)
-    }
-
-    /// The counter, less by one for each minute since.
-    fn counter_at(self, now: u32) -> u8 {
-        let minutes = now.saturating_sub(self.at) / 60;
-        self.counter
-            .saturating_sub(minutes.try_into().unwrap_or(u8::MAX))
-    }
+    recent: Box<[AtomicU64]>,
+    all: ArcSwapOption<UsageTable>,
+    /// Whether `all` is set. Every command checks that, and this is cheaper to read.
+    covers_all: AtomicBool,
+    log_factor: AtomicU64,
 }
 
 impl Default for AccessStats {
     fn default() -> Self {
-        let places = (0..PLACES).map(|_| AtomicU64::new(0)).collect();
         AccessStats {
-            places,
-            counted: AtomicBool::new(false),
-            draws: AtomicU64::new(0),
+            recent: (0..RECENT_KEYS).map(|_| AtomicU64::new(0)).collect(),
+            all: ArcSwapOption::empty(),
+            covers_all: AtomicBool::new(false),
+            log_factor: AtomicU64::new(0),
         }
     }
 }
 
 impl AccessStats {
-    /// Says whether frequencies are to be counted.
-    pub fn count(&self, counted: bool) {
-        self.counted.store(counted, Relaxed);
+    /// Records from now on what the policy needs.
+    pub fn configure(&self, rules: &EvictionRules, now_ms: u64) {
+        let counts = match rules.policy.map(|policy| policy.order) {
+            Some(EvictionOrder::Lfu) => Some(true),
+            Some(EvictionOrder::Lru) => Some(false),
+            _ => None,
+        };
+        if counts != self.all.load().as_ref().map(|all| all.counts) {
+            self.all
+                .store(counts.map(|counts| Arc::new(UsageTable::new(counts, now_ms))));
+        }
+        self.covers_all.store(counts.is_some(), Relaxed);
+        self.log_factor.store(rules.log_factor, Relaxed);
+    }
+
+    /// Lets time pass, and makes room for so many keys within `most_bytes`. May take long.
+    pub fn tend(&self, now_ms: u64, decay_minutes: u64, keys: u64, most_bytes: u64) {
+        let current = self.all.load_full();
+        if let Some(all) = &current {
+            all.advance(now_ms, decay_minutes);
+            if let Some(grown) = all.grown(keys, most_bytes) {
+                self.all.compare_and_swap(&current, Some(Arc::new(grown)));
+            }
+        }
     }
 
     /// Prefetches the entry of a key.
     pub fn touch(&self, db: Db, key: &[u8]) -> u64 {
-        self.place(db, key).0.map_or(0, |place| place.load(Relaxed))
+        self.recent(hash(db, key)).load(Relaxed)
     }
 
     /// A command uses a key.
     pub fn note(&self, db: Db, key: &[u8], now_ms: u64) {
-        let (Some(place), tag) = self.place(db, key) else {
-            return;
-        };
-        let old = Place::of(place.load(Relaxed));
-        let at = seconds(now_ms);
-        let new = if self.counted.load(Relaxed) {
-            self.counted_on(old, tag, at)
-        } else {
-            Place {
-                tag,
-                counter: INITIAL,
-                at,
-            }
-        };
-        if new != old {
-            place.store(new.packed(), Relaxed);
+        let hash = hash(db, key);
+        let (recent, new) = (self.recent(hash), entry(hash, now_ms));
+        if recent.load(Relaxed) != new {
+            recent.store(new, Relaxed);
+        }
+        if self.covers_all.load(Relaxed) {
+            self.note_among_all(hash);
+        }
+    }
+
+    #[inline(never)]
+    fn note_among_all(&self, hash: u64) {
+        if let Some(all) = &*self.all.load() {
+            all.note(hash, self.log_factor.load(Relaxed));
+        }
+    }
+
+    /// A key was evicted.
+    pub fn forget(&self, db: Db, key: &[u8]) {
+        if let Some(all) = &*self.all.load() {
+            all.forget(hash(db, key));
         }
     }
 
     /// Takes over the frequency of a key if frequencies are counted, else the time of its last use.
     pub fn restore(&self, db: Db, key: &[u8], now_ms: u64, usage: KeyUsage) {
-        let (Some(place), tag) = self.place(db, key) else {
-            return;
-        };
-        let restored = if self.counted.load(Relaxed) {
-            usage.frequency.map(|counter| Place {
-                tag,
-                counter,
-                at: seconds(now_ms),
-            })
-        } else {
-            usage.last_ms.map(|ms| Place {
-                tag,
-                counter: BACKDATED,
-                at: seconds(ms).max(1),
-            })
-        };
-        if let Some(restored) = restored {
-            place.store(restored.packed(), Relaxed);
+        let (hash, all) = (hash(db, key), self.all.load());
+        match (
+            all.as_ref().filter(|all| all.counts),
+            usage.frequency,
+            usage.last_ms,
+        ) {
+            (Some(all), Some(count), _) => all.set(hash, count),
+            (None, _, Some(ms)) => self
+                .recent(hash)
+                .store(entry(hash, ms.min(now_ms)) | BACKDATED, Relaxed),
+            _ => {}
         }
     }
 
     /// What is known of a key.
     pub fn of(&self, db: Db, key: &[u8], now_ms: u64) -> KeyUsage {
-        let (place, tag) = self.place(db, key);
-        let known = place
-            .map(|place| Place::of(place.load(Relaxed)))
-            .filter(|known| known.tag == tag && known.at > 0);
-        let frequency = || known.map_or(0, |known| known.counter_at(seconds(now_ms)));
-        KeyUsage {
-            last_ms: known.map(|known| u64::from(known.at).saturating_mul(1000)),
-            frequency: self.counted.load(Relaxed).then(frequency),
-            backdated: known.is_some_and(|known| known.counter == BACKDATED),
+        let hash = hash(db, key);
+        let recent =
+            Some(self.recent(hash).load(Relaxed)).filter(|it| *it != 0 && (it ^ hash) & TAG == 0);
+        let mut usage = KeyUsage {
+            last_ms: recent.map(|it| u64::from(it as u32) * 1000),
+            frequency: None,
+            backdated: recent.is_some_and(|it| it & BACKDATED != 0),
+        };
+        match &*self.all.load() {
+            Some(all) if all.counts => usage.frequency = Some(all.state(hash).unwrap_or(0)),
+            Some(all) if !usage.backdated => {
+                // A period after the known second belongs to another key with the same entry.
+                let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
+                let period = all
+                    .state(hash)
+                    .map(|period| all.start_of(period).min(latest));
+                usage.last_ms = usage.last_ms.max(period);
+            }
+            _ => {}
         }
+        usage
     }
 
-    /// Counts one use. The higher a key's counter, the less likely it grows, and the less likely
-    /// another key evicts it.
-    fn counted_on(&self, old: Place, tag: u32, at: u32) -> Place {
-        let counter = old.counter_at(at);
-        let steps = u64::from(counter.saturating_sub(INITIAL)).saturating_mul(STEEPNESS);
-        let draw = xxh3_64_with_seed(&tag.to_be_bytes(), self.draws.fetch_add(1, Relaxed));
-        let moves = draw.is_multiple_of(steps.saturating_add(1));
-        if old.tag == tag {
-            Place {
-                tag,
-                counter: counter.saturating_add(moves.into()),
-                at,
-            }
-        } else if moves {
-            Place {
-                tag,
-                counter: INITIAL,
-                at,
-            }
-        } else {
-            old
-        }
-    }
-
-    fn place(&self, db: Db, key: &[u8]) -> (Option<&AtomicU64>, u32) {
-        let hash = xxh3_64_with_seed(key, db.0.into());
-        (
-            self.places.get(hash as usize & (PLACES - 1)),
-            (hash >> 40) as u32,
-        )
+    fn recent(&self, hash: u64) -> &AtomicU64 {
+        &self.recent[hash as usize & (RECENT_KEYS - 1)]
     }
 }
 
-fn seconds(ms: u64) -> u32 {
-    (ms / 1000).try_into().unwrap_or(u32::MAX)
+fn hash(db: Db, key: &[u8]) -> u64 {
+    xxh3_64_with_seed(key, db.0.into())
+}
+
+fn entry(hash: u64, ms: u64) -> u64 {
+    (hash & TAG) | (ms / 1000).min(u32::MAX.into())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::eviction::EvictionPolicy;
 
     #[test]
     fn the_last_use_of_a_key_is_known() {
@@ -190,17 +168,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_often_counts_more_and_less_after_a_while() {
-        let access_stats = AccessStats::default();
-        access_stats.count(true);
-        for _ in 0..10_000 {
-            access_stats.note(Db(0), b"hot", 60_000);
+    fn a_policy_covers_more_keys_than_the_recent_ones() {
+        for name in ["allkeys-lru", "allkeys-lfu"] {
+            let (stats, policy) = (AccessStats::default(), EvictionPolicy::named(name));
+            stats.configure(
+                &EvictionRules {
+                    policy,
+                    ..EvictionRules::default()
+                },
+                0,
+            );
+            stats.tend(7_000, 1, 200_000, 1 << 20);
+            let keys = || (0..200_000u32).map(u32::to_be_bytes);
+            keys().for_each(|key| stats.note(Db(0), &key, 7_000));
+            let usages = keys().map(|key| stats.of(Db(0), &key, 9_000));
+            let known = usages.filter(|it| {
+                it.frequency
+                    .map_or(it.last_ms == Some(7_000), |count| count > 0)
+            });
+            assert!(known.count() > 198_000, "{name}");
         }
-        access_stats.note(Db(0), b"cold", 60_000);
-        let frequency = |key: &[u8], now| access_stats.of(Db(0), key, now).frequency.unwrap();
-        let hot = frequency(b"hot", 60_000);
-        assert!(hot > 20 && frequency(b"cold", 60_000) <= INITIAL, "{hot}");
-        assert_eq!(frequency(b"hot", 60_000 + 10 * 60_000), hot - 10);
-        assert_eq!(frequency(b"never", 60_000), 0);
     }
 }

@@ -7,3 +7,4 @@ pub(super) mod queue_ends;
 pub(super) mod ranks;
 pub(super) mod row_cache;
 mod row_table;
+pub(super) mod usage_table;

@@ -6,3 +6,4 @@ pub(super) mod forget;
 pub(super) mod room;
 pub(super) mod shedding;
 pub(super) mod sweep;
+pub(super) mod victims;

@@ -15,8 +15,8 @@ use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
 use crate::model::look::ExportedElement;
 use crate::model::{Draft, Image, Look, View};
-use crate::replication::migrate;
 use crate::replication::scripts::{script, transaction};
+use crate::replication::{evict, migrate};
 use crate::resp::Reply;
 
 static INTERNAL: [Spec; 8] = [
@@ -87,6 +87,7 @@ pub fn internal(name: &[u8]) -> Option<&'static Spec> {
         .iter()
         .chain(&transaction::INTERNAL)
         .chain(&script::INTERNAL)
+        .chain([&evict::EVICT])
         .find(|spec| spec.name.as_bytes() == name)
 }
 

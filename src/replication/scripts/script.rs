@@ -244,6 +244,7 @@ fn eval(call: &Call, draft: &mut Draft) -> Answer {
         draft,
         Around {
             caller: None,
+            is_full: false,
             overseer: Arc::new(Unwatched),
             ran: &mut |_, _| {},
             note: &mut |_, _| {},
@@ -331,6 +332,7 @@ impl Coordinator {
         };
         let around = Around {
             caller: None,
+            is_full: self.credit.is_full(),
             overseer: run.0.clone(),
             ran: &mut ran,
             note: &mut note,

@@ -179,7 +179,10 @@ impl Connection {
             InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
                 self.refuse(NOT_IN_MULTI.into(), began)
             }
-            InMulti::Queued => self.enqueue(spec, args, db, began),
+            InMulti::Queued => match self.pay(node, Some(spec), &args).await {
+                Ok(()) => self.enqueue(spec, args, db, began),
+                Err(full) => self.refuse(full, began),
+            },
         }
     }
 
@@ -246,7 +249,7 @@ impl Connection {
             .map(|watched| watched.lock().clone())
             .unwrap_or_default();
         let queue = std::mem::take(&mut self.queue);
-        let running = Running::unwatched(Some(spec), *began);
+        let mut running = Running::unwatched(Some(spec), *began);
         let Multi { failed: false, .. } = multi else {
             self.show(Some(spec), args);
             return self.take_answer(Reply::error(ABORTED).into(), None, running, began);
@@ -260,6 +263,10 @@ impl Connection {
         }
         node.replica().keep_up().await;
         let mut queue = self.placed(queue);
+        running.metered = self.server.key_costs.begin(queue.iter().map(|it| Call {
+            spec: it.spec,
+            args: &it.args,
+        }));
         queue.iter().for_each(|queued| {
             self.server
                 .show(&self.session, queued.db, queued.spec, &queued.args)

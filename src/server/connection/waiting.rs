@@ -79,6 +79,7 @@ impl Connection {
             timeout,
             held,
         } = waiting;
+        let metered = self.server.key_costs.begin([task.call()]);
         let (unblock, unblocked) = oneshot::channel();
         self.client.state.lock().unblock = Some(unblock);
         let server = self.server.clone();
@@ -123,6 +124,7 @@ impl Connection {
                 began,
                 held,
                 trace: None,
+                metered,
             },
             began,
         );

@@ -7,8 +7,8 @@ use super::system::{self, Process};
 use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::view::Standing;
 use crate::commands::core::facts::{
-    ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, Facts, Histogram, KeyspaceFacts,
-    MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
+    ClientsFacts, ClusterFacts, ClusterNode, CommandFacts, EvictionFacts, Facts, Histogram,
+    KeyspaceFacts, MemoryFacts, PersistenceFacts, ReplicationFacts, ServerFacts, StatsFacts,
 };
 use crate::commands::core::host::Host;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
@@ -29,6 +29,8 @@ pub fn of(server: &Server) -> Facts {
         server: server_facts(server),
         clients: clients(server),
         memory: memory(server, &process),
+        eviction: eviction(server),
+        hotkeys: server.key_costs.activity(),
         persistence: persistence(server, &usage),
         stats: stats(server),
         replication: followers(server),
@@ -37,6 +39,17 @@ pub fn of(server: &Server) -> Facts {
         errors: errors(&server.stats),
         own: own(server, &usage, &process, &keyspace),
         keyspace,
+    }
+}
+
+fn eviction(server: &Server) -> EvictionFacts {
+    let (config, fill) = (server.settings.config(), server.node().evictor.fill());
+    let evicts = config.eviction.policy.is_some();
+    EvictionFacts {
+        policy: evicts.then(|| config.maxmemory_policy.clone()),
+        data: fill.data,
+        bound: fill.bound().unwrap_or(0),
+        evicted_keys: metrics::EVICTED_KEYS.get(),
     }
 }
 

@@ -369,6 +369,9 @@ impl Server {
         page.whole(&m::DISK_FREE_BYTES, &[], free);
         page.whole(&m::DISK_SIZE_BYTES, &[], size);
         page.whole(&m::DISK_LEAST_BYTES, &[], least);
+        let fill = self.node().evictor.fill();
+        page.whole(&m::DATA_BYTES, &[], fill.data);
+        page.whole(&m::DATA_LIMIT_BYTES, &[], fill.bound().unwrap_or(0));
     }
 
     fn commits(&self, page: &mut MetricsPage) {

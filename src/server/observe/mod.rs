@@ -2,6 +2,7 @@
 
 pub mod facts;
 pub mod hot;
+pub mod key_costs;
 mod measure;
 pub(super) mod monitor;
 pub mod sampler;

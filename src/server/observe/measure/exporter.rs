@@ -31,7 +31,14 @@ fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
     page.whole(&r::UP, &[], 1);
     page.whole(
         &r::INSTANCE_INFO,
-        &["master", REDIS_VERSION, mode, os, "noeviction", &port],
+        &[
+            "master",
+            REDIS_VERSION,
+            mode,
+            os,
+            facts.eviction.policy_name(),
+            &port,
+        ],
         1,
     );
     page.whole(&r::UPTIME, &[], facts.server.uptime_s);
@@ -103,7 +110,7 @@ fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut MetricsPage
         page.whole(&r::DB_KEYS_EXPIRING, &[&db], tally.expiring);
     }
     page.count(&r::EXPIRED_KEYS, &[], stats.expired_keys);
-    page.count(&r::EVICTED_KEYS, &[], 0);
+    page.count(&r::EVICTED_KEYS, &[], crate::metrics::EVICTED_KEYS.get());
 }
 
 fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {

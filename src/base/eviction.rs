@@ -1,0 +1,94 @@
+//! The settings of eviction, as all modules see them.
+
+/// Which keys are evicted first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EvictionOrder {
+    /// Least recently used.
+    Lru,
+    /// Least frequently used.
+    Lfu,
+    /// Least recently modified.
+    Lrm,
+    /// Nearest deadline.
+    Ttl,
+    /// Any.
+    Random,
+}
+
+/// A `maxmemory-policy` that evicts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EvictionPolicy {
+    /// Which keys go first.
+    pub order: EvictionOrder,
+    /// Whether only keys with a deadline may go.
+    pub is_volatile: bool,
+}
+
+impl EvictionPolicy {
+    /// The policy of this name; `None` for `noeviction`.
+    pub fn named(name: &str) -> Option<EvictionPolicy> {
+        let (keys, order) = name.split_once('-')?;
+        let order = match order {
+            "lru" => EvictionOrder::Lru,
+            "lfu" => EvictionOrder::Lfu,
+            "lrm" => EvictionOrder::Lrm,
+            "ttl" => EvictionOrder::Ttl,
+            "random" => EvictionOrder::Random,
+            _ => return None,
+        };
+        Some(EvictionPolicy {
+            order,
+            is_volatile: keys == "volatile",
+        })
+    }
+}
+
+/// A value of `max-data` other than 0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MaxData {
+    /// A size.
+    Bytes(u64),
+    /// A share of the disk.
+    Percent(u64),
+}
+
+impl MaxData {
+    /// Parses the canonical text of the setting.
+    pub fn parse(text: &str) -> Option<MaxData> {
+        let positive = |digits: &str| digits.parse::<u64>().ok().filter(|it| *it > 0);
+        match text.strip_suffix('%') {
+            Some(percent) => positive(percent).map(MaxData::Percent),
+            None => positive(text).map(MaxData::Bytes),
+        }
+    }
+
+    /// The bound in bytes. A share of a disk that reports no size is no bound.
+    pub fn on_disk(self, size: u64) -> Option<u64> {
+        match self {
+            MaxData::Bytes(bytes) => Some(bytes),
+            MaxData::Percent(percent) => (size > 0).then_some((size / 100).saturating_mul(percent)),
+        }
+    }
+}
+
+/// All settings of eviction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct EvictionRules {
+    /// `maxmemory-policy`.
+    pub policy: Option<EvictionPolicy>,
+    /// `max-data`.
+    pub max_data: Option<MaxData>,
+    /// `maxmemory-samples`.
+    pub samples: u64,
+    /// `lfu-log-factor`.
+    pub log_factor: u64,
+    /// `lfu-decay-time`; 0 for no decay.
+    pub decay_minutes: u64,
+}
+
+impl EvictionRules {
+    /// Whether the size of the data has to be watched.
+    pub fn is_on(&self) -> bool {
+        self.policy.is_some() || self.max_data.is_some()
+    }
+}

@@ -1,0 +1,153 @@
+//! Eviction: keeps the data of every node within `max-data`, and within what fits on its disk.
+//!
+//! ```text
+//! a turn: ask all nodes how full they are ─▶ grant this node's clients credit ─▶ evict for the fullest node
+//! ```
+//!
+//! Only a key's coordinator knows how it is used, and another owner may be the full one. So each coordinator evicts the share of a node's
+//! excess that it has of that node's data. Without a policy and `max-data` no turn runs, and none evicts while a member lacks the feature.
+
+mod disk_bound;
+mod turns;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use self::disk_bound::DiskBound;
+pub use self::disk_bound::DiskFigures;
+use super::shared::NodeCore;
+use crate::base::eviction::EvictionRules;
+use crate::base::id::{Db, NodeId, Region};
+use crate::peer::FillReport;
+use crate::replica::RegionSize;
+
+/// Measures this node's data, and runs the turns of eviction.
+pub struct Evictor {
+    core: Arc<NodeCore>,
+    state: Mutex<EvictorState>,
+    /// The last known size of each region, for those that are locked when they are measured.
+    sizes: Mutex<BTreeMap<Region, RegionSize>>,
+    /// The last answer of each peer.
+    reports: Mutex<BTreeMap<NodeId, FillReport>>,
+}
+
+#[derive(Default)]
+struct EvictorState {
+    rules: EvictionRules,
+    /// The memory that access statistics may take.
+    stats_bytes: u64,
+    /// `None` until the node has started, and so has the cluster's settings.
+    disk: Option<DiskFigures>,
+    disk_bound: Option<DiskBound>,
+    is_running: bool,
+    is_exhausted: bool,
+}
+
+impl Evictor {
+    pub(super) fn new(core: &Arc<NodeCore>) -> Arc<Evictor> {
+        Arc::new(Evictor {
+            core: core.clone(),
+            state: Mutex::default(),
+            sizes: Mutex::default(),
+            reports: Mutex::default(),
+        })
+    }
+
+    /// Applies the settings.
+    pub fn configure(self: &Arc<Self>, rules: EvictionRules) {
+        let mut state = self.state.lock();
+        if std::mem::replace(&mut state.rules, rules) != rules {
+            self.core
+                .replica()
+                .access_stats()
+                .configure(&rules, self.core.env.now_ms());
+            self.reports.lock().clear();
+            state.is_exhausted = false;
+            state.disk_bound = state.disk_bound.filter(|_| rules.policy.is_some());
+            self.restart(&mut state);
+        }
+    }
+
+    /// Sets the memory that access statistics may grow to.
+    pub fn limit_stats(&self, bytes: u64) {
+        self.state.lock().stats_bytes = bytes;
+    }
+
+    /// Records a measurement of the disk. Nothing is evicted before the first.
+    pub fn note_disk(self: &Arc<Self>, disk: DiskFigures) {
+        let mut state = self.state.lock();
+        if state.disk.replace(disk).is_none() {
+            self.restart(&mut state);
+        }
+    }
+
+    fn restart(self: &Arc<Self>, state: &mut EvictorState) {
+        let is_on = state.rules.is_on() && state.disk.is_some();
+        self.core.coordinator.credit.reset(is_on);
+        if is_on && !std::mem::replace(&mut state.is_running, true) {
+            self.core.env.spawn(Box::pin(turns::run(self.clone())));
+        }
+    }
+
+    /// How full this node is.
+    pub fn fill(&self) -> FillReport {
+        self.report(&self.measure(), self.core.me)
+    }
+
+    /// Tells a peer how full this node is. If the peer's clients need credit, the next turn begins at once.
+    pub(super) fn answer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
+        if is_urgent {
+            self.core.coordinator.credit.turn_due.notify_one();
+        }
+        self.report(&self.measure(), peer)
+    }
+
+    /// The sizes of the clients' regions that this node owns. What it keeps as a stand-in leaves by handoff.
+    fn measure(&self) -> Vec<(Region, RegionSize)> {
+        let (replica, view) = (self.core.replica(), self.core.coordinator.view.load());
+        let owned = replica
+            .regions()
+            .filter(|it| it.db != Db::OWN && view.owns_region(*it));
+        // A script may hold many regions, so only the first is waited for in vain.
+        let (mut measured, mut waits) = (Vec::new(), true);
+        for region in owned {
+            let size = replica.size(region, waits);
+            waits &= size.is_some();
+            measured.push((region, size));
+        }
+        let mut sizes = self.sizes.lock();
+        let known = measured.into_iter().filter_map(|(region, size)| {
+            let size = size.or_else(|| sizes.get(&region).copied())?;
+            sizes.insert(region, size);
+            Some((region, size))
+        });
+        known.collect()
+    }
+
+    fn report(&self, sizes: &[(Region, RegionSize)], to: NodeId) -> FillReport {
+        let (view, state) = (self.core.coordinator.view.load(), self.state.lock());
+        let theirs = sizes
+            .iter()
+            .filter(|(region, _)| view.coordinator(region.partition) == Some(to));
+        FillReport {
+            data: bytes_of(sizes),
+            yours: bytes_of(theirs),
+            max_data: state
+                .disk
+                .and_then(|disk| state.rules.max_data?.on_disk(disk.size)),
+            disk_bound: state.disk_bound.map(|bound| bound.bytes),
+            disk_room: state
+                .rules
+                .policy
+                .and(state.disk)
+                .and_then(|disk| disk.room()),
+            is_exhausted: state.is_exhausted || state.rules.policy.is_none(),
+        }
+    }
+}
+
+fn bytes_of<'a>(sizes: impl IntoIterator<Item = &'a (Region, RegionSize)>) -> u64 {
+    sizes.into_iter().map(|(_, size)| size.bytes()).sum()
+}

@@ -1,0 +1,264 @@
+//! The loop of eviction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::disk_bound::DiskBound;
+use super::{Evictor, bytes_of};
+use crate::base::eviction::EvictionRules;
+use crate::base::id::{NodeId, Region};
+use crate::cluster::{ClusterView, EVICTION};
+use crate::env::blocking;
+use crate::peer::{FillReport, Request, Response};
+use crate::replica::{RegionSize, Victim, VictimPicker};
+
+/// The pause after a turn that has evicted nothing: at least, and unless writers need credit.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
+/// How long a turn waits for a peer before it uses the peer's previous answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Writes wait when the data is above its bound by one part in so many.
+const SLACK: u64 = 25;
+/// Eviction goes below the bound by one part in so many, so that it works in batches.
+const BATCH: u64 = 100;
+/// After so many turns whose keys were all written again in time, such keys are evicted too.
+const SPARING_TURNS: u32 = 3;
+
+/// What one turn leaves to the next.
+struct Turns {
+    evictor: Arc<Evictor>,
+    picker: VictimPicker,
+    /// The data of each node at the previous turn.
+    before: BTreeMap<NodeId, u64>,
+}
+
+/// How full a node is, and the regions in which this node can evict for it.
+struct NodeFill {
+    node: NodeId,
+    report: FillReport,
+    regions: Vec<(Region, RegionSize)>,
+}
+
+/// Takes turns until the node stops or the settings need none.
+pub(super) async fn run(evictor: Arc<Evictor>) {
+    let (env, coordinator) = (&*evictor.core.env, &evictor.core.coordinator);
+    let mut turns = Turns {
+        evictor: evictor.clone(),
+        picker: VictimPicker::new(env.random()),
+        before: BTreeMap::new(),
+    };
+    let mut failures = 0u32;
+    while let Some(rules) = next_rules(&evictor) {
+        ask_peers(&evictor).await;
+        let Some((victims, same)) = blocking(env, move || (turns.plan(&rules), turns)).await else {
+            return;
+        };
+        turns = same;
+        if !victims.is_empty() && evictor.state.lock().rules == rules {
+            let is_volatile = rules.policy.is_some_and(|it| it.is_volatile);
+            if coordinator
+                .evict(&victims, is_volatile, failures >= SPARING_TURNS)
+                .await
+            {
+                failures = 0;
+                continue;
+            }
+            failures = failures.saturating_add(1);
+        }
+        sleep(PAUSES.0 * failures.clamp(1, 50)).await;
+        let _ = timeout(PAUSES.1, coordinator.credit.turn_due.notified()).await;
+    }
+}
+
+fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
+    let mut state = evictor.state.lock();
+    state.is_running = state.rules.is_on() && !evictor.core.is_stopping();
+    if !state.is_running {
+        evictor.core.coordinator.credit.reset(false);
+    }
+    state.is_running.then_some(state.rules)
+}
+
+/// Refreshes the reports of all live peers. A late answer serves a later turn.
+async fn ask_peers(evictor: &Arc<Evictor>) {
+    let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
+    let view = coordinator.view.load_full();
+    let request = Request::Fill {
+        is_urgent: coordinator.credit.take_demand(),
+    };
+    evictor.reports.lock().retain(|node, _| view.is_live(*node));
+    let mut answers = Vec::new();
+    for &node in view.nodes.keys() {
+        if node != view.me && view.is_live(node) && view.can(node, EVICTION) {
+            let call = timeout(coordinator.timeout, env.call(node, &request));
+            let (evictor, (done, answered)) = (evictor.clone(), oneshot::channel());
+            env.spawn(Box::pin(async move {
+                match call.await {
+                    Ok(Ok(Response::Fill(report))) => evictor.reports.lock().insert(node, report),
+                    _ => evictor.reports.lock().remove(&node),
+                };
+                let _ = done.send(());
+            }));
+            answers.push(answered);
+        }
+    }
+    let _ = timeout(ANSWER_TIMEOUT, join_all(answers)).await;
+}
+
+impl Turns {
+    /// Measures, grants credit, and chooses the keys to evict. Blocks.
+    fn plan(&mut self, rules: &EvictionRules) -> Vec<Victim> {
+        let core = self.evictor.core.clone();
+        let (view, now) = (core.coordinator.view.load_full(), core.env.now_ms());
+        let mut sizes = self.evictor.measure();
+        self.bound_by_disk(bytes_of(&sizes));
+        let own = self.evictor.report(&sizes, view.me);
+        sizes.retain(|(region, _)| view.coordinator(region.partition) == Some(view.me));
+        let mut fills = self.fills(&view, own, &sizes);
+        let coordinators: BTreeSet<NodeId> = view
+            .ring
+            .partitions()
+            .iter()
+            .filter_map(|it| view.coordinator(it))
+            .collect();
+        self.grant(rules, &fills, &coordinators);
+
+        let keys = sizes.iter().map(|(_, size)| size.keys).sum();
+        let stats_bytes = self.evictor.state.lock().stats_bytes;
+        core.replica()
+            .access_stats()
+            .tend(now, rules.decay_minutes, keys, stats_bytes);
+
+        fills.retain(|fill| fill.to_evict().is_some());
+        fills.sort_by_key(NodeFill::to_evict);
+        let is_needed = !fills.is_empty() && coordinators.contains(&view.me);
+        let victims = fills.into_iter().rev().find_map(|fill| {
+            let bytes = fill.to_evict()?;
+            self.picker
+                .pick(core.replica(), fill.regions, rules, bytes, now)
+        });
+        let mut state = self.evictor.state.lock();
+        state.is_exhausted = is_needed && victims.is_none() && state.rules == *rules;
+        victims.unwrap_or_default()
+    }
+
+    fn bound_by_disk(&self, data: u64) {
+        let (mut state, now) = (self.evictor.state.lock(), self.evictor.core.env.uptime_ms());
+        let (former, disk) = (state.disk_bound, state.rules.policy.and(state.disk));
+        state.disk_bound = disk.and_then(|disk| DiskBound::next(former, &disk, data, now));
+        if let (None, Some(bound)) = (former, state.disk_bound) {
+            tracing::warn!(
+                "The disk is nearly full: keys are evicted above {} bytes of data",
+                bound.bytes
+            );
+        }
+        if state
+            .disk_bound
+            .as_mut()
+            .is_some_and(|bound| bound.take_flush(now))
+        {
+            drop(state);
+            self.evictor.core.replica().store().begin_flush();
+        }
+    }
+
+    /// The fills of this node and its peers, given the regions that this node coordinates. For those its own sizes count, since a
+    /// peer may not have applied the last evictions yet.
+    fn fills(
+        &self,
+        view: &ClusterView,
+        own: FillReport,
+        sizes: &[(Region, RegionSize)],
+    ) -> Vec<NodeFill> {
+        // The keys of a coordinator that cannot evict would push out all others.
+        if !view.nodes.keys().all(|node| view.can(*node, EVICTION)) {
+            return Vec::new();
+        }
+        let mut reports = self.evictor.reports.lock().clone();
+        reports.insert(view.me, own);
+        let fill = |(node, mut report): (NodeId, FillReport)| {
+            let mut regions = sizes.to_vec();
+            regions.retain(|(region, _)| view.ring.owners_of(*region).contains(&node));
+            let (others, mine) = (report.data.saturating_sub(report.yours), bytes_of(&regions));
+            // While two nodes disagree about the coordinator, the sum counts regions twice.
+            report.data = others.saturating_add(mine).min(report.data.max(mine));
+            report.yours = mine;
+            NodeFill {
+                node,
+                report,
+                regions,
+            }
+        };
+        reports.into_iter().map(fill).collect()
+    }
+
+    /// Gives this node's clients their share of the room on the fullest node.
+    fn grant(
+        &mut self,
+        rules: &EvictionRules,
+        fills: &[NodeFill],
+        coordinators: &BTreeSet<NodeId>,
+    ) {
+        let is_exhausted = |node: &NodeId| {
+            fills
+                .iter()
+                .any(|it| it.node == *node && it.report.is_exhausted)
+        };
+        let is_stuck =
+            coordinators.iter().all(is_exhausted) && fills.iter().any(|it| it.to_evict().is_some());
+        let is_full = is_stuck
+            && fills
+                .iter()
+                .any(|it| it.report.max_data.is_some_and(|most| it.report.data > most));
+        let rooms = fills
+            .iter()
+            .filter_map(|fill| fill.room(self.before.get(&fill.node).copied()));
+        let room = rooms.min().filter(|_| !is_stuck);
+        let credit = room.map_or(u64::MAX, |room| room.div_ceil(fills.len() as u64));
+        self.before = fills
+            .iter()
+            .map(|fill| (fill.node, fill.report.data))
+            .collect();
+        let state = self.evictor.state.lock();
+        if state.rules == *rules {
+            self.evictor.core.coordinator.credit.grant(credit, is_full);
+        }
+    }
+}
+
+impl NodeFill {
+    /// This node's share of the bytes to evict; `None` if the data is within its bound.
+    fn to_evict(&self) -> Option<u64> {
+        let FillReport { data, yours, .. } = self.report;
+        let bound = self.report.bound().filter(|bound| data > *bound)?;
+        let excess = data - bound + bound / BATCH;
+        // Other coordinators act on reports of other moments. Small steps keep the sum from overshooting.
+        let excess = if yours < data {
+            excess.min(data.div_ceil(SLACK))
+        } else {
+            excess
+        };
+        Some((excess as f64 * yours as f64 / data as f64).ceil() as u64)
+    }
+
+    /// The bytes that may be written. Far above a lowered bound, writes get half of what eviction has freed since `before`.
+    fn room(&self, before: Option<u64>) -> Option<u64> {
+        let data = self.report.data;
+        let freed = before.unwrap_or(0).saturating_sub(data);
+        let below = |bound: u64| match bound.saturating_add(bound / SLACK + 1).saturating_sub(data)
+        {
+            0 => freed / 2,
+            room => room,
+        };
+        self.report
+            .bound()
+            .map(below)
+            .into_iter()
+            .chain(self.report.disk_room)
+            .min()
+    }
+}

@@ -1,0 +1,250 @@
+//! The recency or the frequency of all keys, in entries of 16 bits: 8 of the key's hash, and 8 of state.
+//!
+//! A key has its entry in one bucket of eight. A full bucket drops its coldest entry, and a key without one is judged by its last
+//! write. Up to 3 % of the keys share an entry with another. Threads update entries without locks, and may lose a use.
+//!
+//! For LFU the state is Redis' logarithmic counter. For LRU it is the number of a period of time. When the numbers run out, neighbouring
+//! periods merge, so that the error stays a fraction of the age.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, AtomicU64};
+
+use parking_lot::Mutex;
+
+use crate::base::lanes::Lanes;
+use crate::base::rng::Rng;
+
+const WAYS: usize = 8;
+/// A power of two, as all sizes are.
+const LEAST_BUCKETS: usize = 1 << 13;
+/// The counter of a new key.
+pub const INITIAL_COUNT: u8 = 5;
+const PERIODS: usize = 256;
+/// Periods that remain after a merge.
+const KEPT_PERIODS: usize = 160;
+const MINUTE_MS: u64 = 60_000;
+
+type Bucket = [AtomicU16; WAYS];
+
+/// The table.
+pub struct UsageTable {
+    buckets: Box<[Bucket]>,
+    /// Whether states are counters, and not periods.
+    pub counts: bool,
+    /// When each period began, in milliseconds since the epoch.
+    starts: [AtomicU64; PERIODS],
+    current: AtomicU8,
+    /// Whether an entry names the current period.
+    is_current_used: AtomicBool,
+    /// The periods in use, oldest first.
+    periods: Mutex<Vec<u8>>,
+    draws: Lanes<AtomicU64>,
+}
+
+impl UsageTable {
+    /// An empty table.
+    pub fn new(counts: bool, now_ms: u64) -> UsageTable {
+        UsageTable {
+            buckets: (0..LEAST_BUCKETS).map(|_| Bucket::default()).collect(),
+            counts,
+            starts: std::array::from_fn(|_| AtomicU64::new(now_ms)),
+            current: AtomicU8::new(0),
+            is_current_used: AtomicBool::new(false),
+            periods: Mutex::new(vec![0]),
+            draws: Lanes::default(),
+        }
+    }
+
+    /// A larger copy, if `keys` need one and `most_bytes` allow it. Entries do not tell their new bucket, so each goes into all
+    /// that are possible.
+    pub fn grown(&self, keys: u64, most_bytes: u64) -> Option<UsageTable> {
+        let needed = (keys / WAYS as u64 * 3 / 2).next_power_of_two();
+        let allowed = 1u64 << (most_bytes / size_of::<Bucket>() as u64).checked_ilog2()?;
+        let count = usize::try_from(needed.min(allowed)).ok()?;
+        let copy = |at: usize| {
+            self.bucket(at as u64)
+                .each_ref()
+                .map(|it| AtomicU16::new(it.load(Relaxed)))
+        };
+        (count > self.buckets.len()).then(|| UsageTable {
+            buckets: (0..count).map(copy).collect(),
+            counts: self.counts,
+            starts: self
+                .starts
+                .each_ref()
+                .map(|it| AtomicU64::new(it.load(Relaxed))),
+            current: AtomicU8::new(self.current.load(Relaxed)),
+            is_current_used: AtomicBool::new(true),
+            periods: Mutex::new(self.periods.lock().clone()),
+            draws: Lanes::default(),
+        })
+    }
+
+    /// Records a use of the key with this hash.
+    pub fn note(&self, hash: u64, log_factor: u64) {
+        let state = if self.counts {
+            self.state(hash).map_or(INITIAL_COUNT, |count| {
+                let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
+                let seed = hash.wrapping_add(self.draws.mine().fetch_add(1, Relaxed));
+                count.saturating_add(u8::from(Rng::new(seed).below(odds) == 0))
+            })
+        } else {
+            if !self.is_current_used.load(Relaxed) {
+                self.is_current_used.store(true, Relaxed);
+            }
+            self.current.load(Relaxed)
+        };
+        self.set(hash, state);
+    }
+
+    /// Sets a key's state.
+    pub fn set(&self, hash: u64, state: u8) {
+        let warmth = |entry: &&AtomicU16| match entry.load(Relaxed).to_be_bytes() {
+            [0, _] => None,
+            [_, count] if self.counts => Some(u64::from(count)),
+            [_, period] => Some(self.start_of(period)),
+        };
+        let new = u16::from_be_bytes([tag(hash), state]);
+        let entry = self
+            .entry(hash)
+            .or_else(|| self.bucket(hash).iter().min_by_key(warmth));
+        if let Some(entry) = entry.filter(|entry| entry.load(Relaxed) != new) {
+            entry.store(new, Relaxed);
+        }
+    }
+
+    /// Frees a key's entry.
+    pub fn forget(&self, hash: u64) {
+        if let Some(entry) = self.entry(hash) {
+            entry.store(0, Relaxed);
+        }
+    }
+
+    /// A key's counter or period.
+    pub fn state(&self, hash: u64) -> Option<u8> {
+        self.entry(hash).map(|entry| entry.load(Relaxed) as u8)
+    }
+
+    /// When a period began.
+    pub fn start_of(&self, period: u8) -> u64 {
+        self.starts[usize::from(period)].load(Relaxed)
+    }
+
+    /// Lets time pass: lowers the counters, or begins a period. May pass over the whole table.
+    pub fn advance(&self, now_ms: u64, decay_minutes: u64) {
+        let start = &self.starts[usize::from(self.current.load(Relaxed))];
+        let elapsed = now_ms.abs_diff(start.load(Relaxed));
+        if self.counts {
+            let decay = decay_in(elapsed, decay_minutes);
+            if decay > 0 {
+                self.change_states(|count| count.saturating_sub(decay));
+            }
+            if decay > 0 || decay_minutes == 0 {
+                start.store(now_ms, Relaxed);
+            }
+        } else if !self.is_current_used.load(Relaxed) {
+            start.store(now_ms, Relaxed);
+        } else if elapsed >= 10 + (self.buckets.len() / LEAST_BUCKETS) as u64 {
+            // A larger table has longer periods, so that merges take a constant share of the time.
+            self.begin_period(now_ms);
+        }
+    }
+
+    fn begin_period(&self, now_ms: u64) {
+        let mut periods = self.periods.lock();
+        if periods.len() == PERIODS {
+            self.merge(&mut periods, now_ms);
+        }
+        if let Some(free) = (0..=u8::MAX).find(|it| !periods.contains(it)) {
+            periods.push(free);
+            self.starts[usize::from(free)].store(now_ms, Relaxed);
+            self.is_current_used.store(false, Relaxed);
+            self.current.store(free, Relaxed);
+        }
+    }
+
+    /// Merges into their predecessors the periods that are shortest for their age. The current one stays.
+    fn merge(&self, periods: &mut Vec<u8>, now_ms: u64) {
+        let mut merged: [u8; PERIODS] = std::array::from_fn(|period| period as u8);
+        let age = |period: u8| u128::from(now_ms.saturating_sub(self.start_of(period))) + 1;
+        while periods.len() > KEPT_PERIODS {
+            let span = |at: &usize| age(periods[at - 1]) * 1024 / age(periods[at + 1]);
+            let at = (1..periods.len() - 1).min_by_key(span).unwrap_or(1);
+            let gone = periods.remove(at);
+            for target in merged.iter_mut().filter(|target| **target == gone) {
+                *target = periods[at - 1];
+            }
+        }
+        self.change_states(|period| merged[usize::from(period)]);
+    }
+
+    fn change_states(&self, change: impl Fn(u8) -> u8) {
+        for entry in self.buckets.iter().flatten() {
+            let old = entry.load(Relaxed);
+            let [tag, state] = old.to_be_bytes();
+            let new = u16::from_be_bytes([tag, change(state)]);
+            if tag != 0 && new != old {
+                // A concurrent use wins.
+                let _ = entry.compare_exchange(old, new, Relaxed, Relaxed);
+            }
+        }
+    }
+
+    fn bucket(&self, hash: u64) -> &Bucket {
+        &self.buckets[hash as usize & (self.buckets.len() - 1)]
+    }
+
+    fn entry(&self, hash: u64) -> Option<&AtomicU16> {
+        self.bucket(hash)
+            .iter()
+            .find(|entry| entry.load(Relaxed) >> 8 == u16::from(tag(hash)))
+    }
+}
+
+/// By how much a counter falls in this time.
+pub fn decay_in(ms: u64, decay_minutes: u64) -> u8 {
+    let steps = (ms / MINUTE_MS).checked_div(decay_minutes).unwrap_or(0);
+    steps.try_into().unwrap_or(u8::MAX)
+}
+
+/// Never 0, which marks a free entry.
+fn tag(hash: u64) -> u8 {
+    ((hash >> 56) as u8).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hash(key: u64) -> u64 {
+        Rng::new(key).next_u64()
+    }
+
+    #[test]
+    fn ages_stay_within_a_fifth_through_merges_and_growth() {
+        let table = UsageTable::new(false, 0);
+        for second in 0..3_000 {
+            table.advance(second * 1000, 1);
+            table.note(hash(second), 10);
+        }
+        assert!(table.grown(1_000_000, 128 << 10).is_none());
+        let table = table.grown(100_000, u64::MAX).unwrap();
+        let is_wrong = |second: &u64| {
+            let shown = table.start_of(table.state(hash(*second)).unwrap()) / 1000;
+            shown.abs_diff(*second) > (3_000 - second) / 5
+        };
+        assert!((0..3_000).filter(is_wrong).count() < 10);
+    }
+
+    #[test]
+    fn a_frequent_key_outlasts_a_flood_and_its_counter_decays() {
+        let table = UsageTable::new(true, 0);
+        (0..10_000).for_each(|_| table.note(hash(0), 10));
+        (1..200_000).for_each(|key| table.note(hash(key), 10));
+        let count = table.state(hash(0)).unwrap();
+        assert!((35..65).contains(&count), "{count}");
+        table.advance(10 * MINUTE_MS, 2);
+        table.advance(90 * MINUTE_MS, 0);
+        assert_eq!(table.state(hash(0)), Some(count - 5));
+    }
+}

@@ -1,0 +1,101 @@
+//! The size of a region's data, which `max-data` bounds: its rows before compression.
+//!
+//! Unlike the size of the files it falls as soon as a key is deleted, and is equal on all replicas. A range tombstone hides elements
+//! whose size is unknown until they are purged. Meanwhile each hidden element is assumed to have the average size.
+
+use crate::base::kind::{Kind, RowRole};
+use crate::causality::{Cell, Payload};
+use crate::model::RowKey;
+
+/// About what a version takes beside its value: dot, stamp and lengths.
+const VERSION_BYTES: usize = 18;
+
+/// Sums over a region's rows, or a change of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct DataSize {
+    /// Bytes of the visible head rows.
+    head_bytes: i64,
+    /// Element rows, as the visible key summaries count them.
+    visible_elements: i64,
+    /// Element rows in the store, hidden ones included.
+    stored_elements: i64,
+    /// Their bytes.
+    element_bytes: i64,
+}
+
+impl DataSize {
+    /// Counts the change of a head row's visible cell.
+    #[inline]
+    pub fn count_head(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+        let (old, new) = (elements(before), elements(after));
+        self.head_bytes += row_bytes(row, after, new) - row_bytes(row, before, old);
+        self.visible_elements += new - old;
+    }
+
+    /// Counts the change of another row's stored cell.
+    pub fn count_element(&mut self, row: &[u8], before: &Cell, after: &Cell) {
+        let counts = |role: RowRole| matches!(role, RowRole::Element | RowRole::Side);
+        let Some((tag, _)) = RowKey::split(row).filter(|(tag, _)| counts(tag.role())) else {
+            return;
+        };
+        // Each member of a sorted set has an index row of about its own size.
+        let copies = if tag.kind() == Some(Kind::Zset) { 2 } else { 1 };
+        self.element_bytes += copies * (row_bytes(row, after, 0) - row_bytes(row, before, 0));
+        self.stored_elements += i64::from(before.is_empty()) - i64::from(after.is_empty());
+    }
+
+    /// Applies a change.
+    #[inline]
+    pub fn add(&mut self, change: &DataSize) {
+        self.head_bytes += change.head_bytes;
+        self.visible_elements += change.visible_elements;
+        self.stored_elements += change.stored_elements;
+        self.element_bytes += change.element_bytes;
+    }
+
+    /// No row is visible any more.
+    pub fn hide_all(&mut self) {
+        (self.head_bytes, self.visible_elements) = (0, 0);
+    }
+
+    /// Bytes of the visible rows.
+    pub fn bytes(&self) -> u64 {
+        self.with_elements(self.head_bytes, self.visible_elements)
+    }
+
+    /// Estimates the bytes of one key from its head row.
+    pub fn of_key(&self, row: &[u8], head: &Cell) -> u64 {
+        self.with_elements(row_bytes(row, head, elements(head)), elements(head))
+    }
+
+    fn with_elements(&self, bytes: i64, count: i64) -> u64 {
+        let all = i128::from(self.element_bytes) * i128::from(count);
+        let share = all.checked_div(self.stored_elements.into()).unwrap_or(0);
+        u64::try_from(i128::from(bytes) + share).unwrap_or(0)
+    }
+}
+
+#[inline]
+fn elements(head: &Cell) -> i64 {
+    head.summary().map_or(0, |summary| {
+        summary.parts.iter().map(|part| part.rows as i64).sum()
+    })
+}
+
+/// Tombstones do not count, since no eviction could remove them.
+#[inline]
+fn row_bytes(row: &[u8], cell: &Cell, elements: i64) -> i64 {
+    let mut bytes = if elements > 0 { 2 * VERSION_BYTES } else { 0 };
+    for version in cell.versions() {
+        bytes += match &version.payload {
+            Payload::Value(value) => VERSION_BYTES + value.data.len(),
+            Payload::CounterTombstone(_) | Payload::RangeTombstone(_) => 0,
+            _ => VERSION_BYTES,
+        };
+    }
+    if bytes == 0 {
+        0
+    } else {
+        (row.len() + bytes) as i64
+    }
+}

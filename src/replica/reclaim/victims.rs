@@ -1,0 +1,225 @@
+//! Choosing keys to evict: the coldest of a sample.
+//!
+//! Rows lie in the order of their keys' hashes, so a run of them is a random sample that costs one seek. Each region has a cursor that
+//! goes round, and contributes in proportion to its keys.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use crate::base::eviction::{EvictionOrder, EvictionPolicy, EvictionRules};
+use crate::base::id::{Db, Region};
+use crate::base::kind::Kind;
+use crate::base::rng::Rng;
+use crate::causality::Cell;
+use crate::causality::expiry::of_whole;
+use crate::model::look::{kind_of_head, written_ms};
+use crate::model::{RowKey, Visible};
+use crate::replica::Replica;
+use crate::replica::cache::usage_table::{INITIAL_COUNT, decay_in};
+use crate::replica::data_size::DataSize;
+use crate::replica::region::RegionState;
+
+/// Keys that are worth a seek.
+const RUN: u64 = 16;
+/// The keys that one sample reads: at least, and at most.
+const SAMPLE: (u64, u64) = (128, 16_384);
+/// Keys that are chosen at once.
+const MOST_VICTIMS: u64 = 1024;
+
+/// How much a region holds.
+#[derive(Debug, Clone, Copy)]
+pub struct RegionSize {
+    /// Its keys.
+    pub keys: u64,
+    expiring: u64,
+    data: DataSize,
+}
+
+impl RegionSize {
+    /// Its bytes, as `max-data` counts them.
+    pub fn bytes(&self) -> u64 {
+        self.data.bytes()
+    }
+
+    /// How many of its keys a policy may evict, at most.
+    pub fn eligible(&self, policy: EvictionPolicy) -> u64 {
+        if policy.is_volatile {
+            self.expiring
+        } else {
+            self.keys
+        }
+    }
+}
+
+/// A key to evict.
+#[derive(Debug)]
+pub struct Victim {
+    /// Its database.
+    pub db: Db,
+    /// Its name.
+    pub key: Bytes,
+    /// When it was last written, in milliseconds since the epoch.
+    pub written_ms: u64,
+    bytes: u64,
+    /// The lowest goes first.
+    rank: (u8, u64),
+}
+
+/// Takes samples.
+pub struct VictimPicker {
+    /// The token at which each region's next run begins.
+    cursors: BTreeMap<Region, u64>,
+    /// Keys that were read since the last one that could be evicted.
+    read_in_vain: u64,
+    rng: Rng,
+}
+
+impl Replica {
+    /// The size of a region; `None` if it is locked, even after the usual time if the caller `waits`.
+    pub fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
+        let size = |state: &RegionState| {
+            let tally = state.tally();
+            RegionSize {
+                keys: tally.keys,
+                expiring: tally.expiring,
+                data: state.size,
+            }
+        };
+        match self.regions.peek(region) {
+            Some(state) => Some(size(&state)),
+            None if waits => self.regions.lock_briefly(region).map(|state| size(&state)),
+            None => None,
+        }
+    }
+}
+
+impl VictimPicker {
+    /// A picker that begins at the start of each region.
+    pub fn new(seed: u64) -> VictimPicker {
+        VictimPicker {
+            cursors: BTreeMap::new(),
+            read_in_vain: 0,
+            rng: Rng::new(seed),
+        }
+    }
+
+    /// Chooses keys of about so many bytes, or a part of them. `None` if the policy allows no key of these regions. Blocks.
+    pub fn pick(
+        &mut self,
+        replica: &Replica,
+        mut regions: Vec<(Region, RegionSize)>,
+        rules: &EvictionRules,
+        bytes: u64,
+        now: u64,
+    ) -> Option<Vec<Victim>> {
+        let (policy, samples) = (rules.policy?, rules.samples.clamp(1, 64));
+        regions.retain(|(_, size)| size.eligible(policy) > 0);
+        let sum =
+            |of: &dyn Fn(&RegionSize) -> u64| regions.iter().map(|(_, size)| of(size)).sum::<u64>();
+        let (keys, eligible) = (sum(&|it| it.keys), sum(&|it| it.eligible(policy)));
+        let average = sum(&RegionSize::bytes).checked_div(keys)?.max(1);
+        let count = bytes.div_ceil(average).min(MOST_VICTIMS);
+        let to_read = ((count * samples).max(SAMPLE.0) * keys / eligible).min(SAMPLE.1);
+        // Runs are read from the store, which must have what was counted.
+        replica.committer.commit_pending();
+        let mut sample = Vec::new();
+        for (region, size) in &regions {
+            let share = to_read as f64 * size.keys as f64 / keys as f64;
+            let run = (share.ceil() as u64).max(RUN).min(size.keys);
+            if self.rng.chance(share / run as f64) {
+                self.read_in_vain += run;
+                sample.extend(self.read_run(replica, (*region, size), run, rules, now));
+            }
+        }
+        if sample.is_empty() {
+            // A hash counts as expiring if only its fields are, so the counts alone cannot tell.
+            return (!policy.is_volatile || self.read_in_vain < 4 * keys).then(Vec::new);
+        }
+        self.read_in_vain = 0;
+        sample.sort_unstable_by_key(|victim| victim.rank);
+        sample.truncate((sample.len() as u64).div_ceil(samples).min(MOST_VICTIMS) as usize);
+        let mut chosen = 0;
+        sample.retain(|victim| {
+            let is_needed = chosen < bytes;
+            chosen += victim.bytes;
+            is_needed
+        });
+        Some(sample)
+    }
+
+    /// Reads the next keys of a region, and ranks those that may be evicted.
+    fn read_run(
+        &mut self,
+        replica: &Replica,
+        (region, size): (Region, &RegionSize),
+        mut left: u64,
+        rules: &EvictionRules,
+        now: u64,
+    ) -> Vec<Victim> {
+        let (mut found, db) = (Vec::new(), region.db);
+        let cursor = self.cursors.entry(region).or_default();
+        for (from, to) in [(*cursor, u64::MAX), (0, *cursor)] {
+            let walked = replica.walk(region, from, to, |token, key, head| {
+                *cursor = token.raw() + 1;
+                left -= u64::from(kind_of_head(head, 0).is_some());
+                if let Some(rank) = rank(replica, (db, &key, head), rules, now, &mut self.rng) {
+                    found.push(Victim {
+                        db,
+                        bytes: size.data.of_key(&RowKey::head_at(db, token, &key), head),
+                        key,
+                        written_ms: written_ms(head).unwrap_or(0),
+                        rank,
+                    });
+                }
+                if left == 0 {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            });
+            if let Err(fault) = walked {
+                tracing::debug!(%region, %fault, "not sampled for eviction");
+            }
+            if left == 0 {
+                break;
+            }
+        }
+        found
+    }
+}
+
+/// A key's place in the order of eviction; `None` if it must stay. Expired keys come first.
+fn rank(
+    replica: &Replica,
+    (db, key, head): (Db, &Bytes, &Cell),
+    rules: &EvictionRules,
+    now: u64,
+    rng: &mut Rng,
+) -> Option<(u8, u64)> {
+    let deadline = match kind_of_head(head, now) {
+        None => return kind_of_head(head, 0).map(|_| (0, 0)),
+        Some(Kind::Text) => Visible::of(head.versions(), now)?.deadline().ms(),
+        Some(_) => of_whole(head.versions()).ms(),
+    };
+    let policy = rules
+        .policy
+        .filter(|it| !it.is_volatile || deadline.is_some())?;
+    let (written, usage) = (written_ms(head)?, replica.access_stats().of(db, key, now));
+    Some(match policy.order {
+        EvictionOrder::Lru => (0, usage.used_ms(written)),
+        EvictionOrder::Lfu => {
+            // After a restart or a failover, the last write is the only known use.
+            let least = INITIAL_COUNT
+                .saturating_sub(decay_in(now.saturating_sub(written), rules.decay_minutes));
+            (
+                usage.frequency.filter(|count| *count > 0).unwrap_or(least),
+                usage.used_ms(written),
+            )
+        }
+        EvictionOrder::Lrm => (0, written),
+        EvictionOrder::Ttl => (0, deadline?),
+        EvictionOrder::Random => (0, rng.next_u64()),
+    })
+}

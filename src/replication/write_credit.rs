@@ -1,0 +1,96 @@
+//! Backpressure that keeps clients from writing faster than keys are evicted.
+//!
+//! The evictor grants a number of bytes after each measurement. Writes spend them at their client's node, before any deadline or lock
+//! exists, and wait when none are left.
+
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// What an argument may add to the data beside its own bytes.
+const ARGUMENT_BYTES: usize = 24;
+/// After this long without a grant, writes go on and meet whatever holds up eviction. A store may take ten seconds to begin
+/// a compaction.
+const LONGEST_WAIT: Duration = Duration::from_secs(15);
+
+/// The bytes that this node's clients may still write.
+#[derive(Default)]
+pub struct WriteCredit {
+    is_on: AtomicBool,
+    is_full: AtomicBool,
+    left: AtomicI64,
+    /// With no more than this left, writers ask for a new grant.
+    low: AtomicI64,
+    is_wanted: AtomicBool,
+    /// Since when writers have been waiting.
+    empty_since: Mutex<Option<Instant>>,
+    granted: Notify,
+    /// Wakes the evictor.
+    pub turn_due: Notify,
+}
+
+impl WriteCredit {
+    /// Whether writes need credit.
+    #[inline]
+    pub fn is_on(&self) -> bool {
+        self.is_on.load(Relaxed)
+    }
+
+    /// Whether commands that add data are refused: a node is above `max-data`, and no key can be evicted.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(SeqCst)
+    }
+
+    /// The settings have changed. If writes need credit, they wait for a new measurement.
+    pub fn reset(&self, is_on: bool) {
+        self.is_on.store(is_on, SeqCst);
+        self.grant(if is_on { 0 } else { u64::MAX }, false);
+        self.turn_due.notify_one();
+    }
+
+    /// Replaces the credit.
+    pub fn grant(&self, bytes: u64, is_full: bool) {
+        let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+        self.is_full.store(is_full, SeqCst);
+        self.low.store(bytes / 2, SeqCst);
+        self.left.store(bytes, SeqCst);
+        if bytes > 0 {
+            *self.empty_since.lock() = None;
+        }
+        self.granted.notify_waiters();
+    }
+
+    /// Whether writers have asked for a grant since the last call.
+    pub fn take_demand(&self) -> bool {
+        self.is_wanted.swap(false, SeqCst)
+    }
+
+    /// Pays for a command, unless nothing is left.
+    pub fn try_spend(&self, args: &[Bytes]) -> bool {
+        let bytes: usize = args.iter().map(|arg| arg.len() + ARGUMENT_BYTES).sum();
+        let before = self.left.fetch_sub(bytes as i64, SeqCst);
+        if before <= self.low.load(SeqCst) && !self.is_wanted.swap(true, SeqCst) {
+            self.turn_due.notify_one();
+        }
+        before > 0
+    }
+
+    /// Waits until a command is paid for.
+    pub async fn spend(&self, args: &[Bytes]) {
+        loop {
+            let granted = self.granted.notified();
+            if self.try_spend(args) {
+                return;
+            }
+            let deadline = *self.empty_since.lock().get_or_insert_with(Instant::now) + LONGEST_WAIT;
+            if deadline <= Instant::now() || timeout_at(deadline, granted).await.is_err() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! The measurement behind `HOTKEYS`: the time and the network traffic of commands, shared equally among their keys.
+//!
+//! It costs a lock and some allocations for each command, and so runs only on request. [`hot`](super::hot) is always on, and counts calls.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::system::{Process, wall};
+use crate::base::limits::MAX_KEY_BYTES;
+use crate::base::rng::Rng;
+use crate::commands::core::facts::CpuFacts;
+use crate::commands::core::operator::{HotkeysOptions, HotkeysRequest};
+use crate::commands::{Answer, Call};
+use crate::resp::Reply;
+use crate::ring::Slot;
+
+/// The memory of one ranking, and what an entry takes beside its key.
+const RANKING_BYTES: usize = 1 << 20;
+const ENTRY_BYTES: usize = 96;
+/// A ranking always has room for twice the largest `COUNT`.
+const LEAST_ENTRIES: usize = 128;
+
+/// The running measurement, or the results of the last one.
+#[derive(Default)]
+pub struct KeyCosts {
+    is_active: AtomicBool,
+    measurement: Mutex<Option<Measurement>>,
+}
+
+/// A command that is being measured, or those of a transaction: the keys of each, and the bytes of its request.
+pub struct MeteredCalls(Vec<(Vec<Bytes>, u64)>);
+
+struct Measurement {
+    options: HotkeysOptions,
+    began_wall: Duration,
+    began: (Instant, CpuFacts),
+    ended: Option<(Duration, CpuFacts)>,
+    /// Microseconds and bytes: of sampled commands of the selected slots, of all commands of those, and of all commands.
+    sums: [[u64; 2]; 3],
+    by_time: Ranking,
+    by_bytes: Ranking,
+    rng: Rng,
+}
+
+/// The heaviest keys, by lossy counting: when it is full, the lighter half is dropped.
+#[derive(Default)]
+struct Ranking {
+    /// Each key's weight since it entered, and the most that it can have had before.
+    keys: HashMap<Bytes, (u64, u64)>,
+    /// No dropped key was heavier.
+    dropped: u64,
+    bytes: usize,
+    total: u64,
+}
+
+impl KeyCosts {
+    /// Notes commands that are about to run, if a measurement is active.
+    #[inline]
+    pub fn begin<'a>(
+        &self,
+        calls: impl IntoIterator<Item = Call<'a>>,
+    ) -> Option<Box<MeteredCalls>> {
+        self.is_active
+            .load(Relaxed)
+            .then(|| Box::new(MeteredCalls(calls.into_iter().map(meter).collect())))
+    }
+
+    /// Counts finished commands. `weights` say how the commands of a transaction share the bytes of its reply.
+    pub fn end(&self, calls: &MeteredCalls, took: Duration, reply_bytes: u64, weights: &[u64]) {
+        let mut measurement = self.measurement.lock();
+        let Some(measurement) = self.active(&mut measurement) else {
+            return;
+        };
+        let weight = |at: usize| weights.get(at).copied().unwrap_or(1);
+        let total: u64 = (0..calls.0.len()).map(weight).sum();
+        for (at, (keys, request_bytes)) in calls.0.iter().enumerate() {
+            let micros = took.as_micros() as u64 / calls.0.len() as u64;
+            let bytes = request_bytes + reply_bytes.saturating_mul(weight(at)) / total.max(1);
+            measurement.count(keys, micros.max(1), bytes);
+        }
+    }
+
+    /// Answers `HOTKEYS`.
+    pub fn answer(&self, request: HotkeysRequest) -> Answer {
+        let mut measurement = self.measurement.lock();
+        match (request, self.active(&mut measurement)) {
+            (HotkeysRequest::Start(_), Some(_)) => {
+                return Err("ERR hotkey tracking session already in progress".into());
+            }
+            (HotkeysRequest::Start(options), None) => {
+                *measurement = Some(Measurement::new(options?));
+                self.is_active.store(true, Relaxed);
+            }
+            (HotkeysRequest::Stop, Some(active)) => self.stop(active),
+            (HotkeysRequest::Stop, None) => return Ok(Reply::Nil),
+            (HotkeysRequest::Reset, Some(_)) => {
+                return Err("ERR hotkey tracking session in progress, stop tracking first".into());
+            }
+            (HotkeysRequest::Reset, None) => *measurement = None,
+            (HotkeysRequest::Get(slots), _) => {
+                return Ok(measurement
+                    .as_ref()
+                    .map_or(Reply::Nil, |it| it.results(&slots)));
+            }
+        }
+        Ok(Reply::ok())
+    }
+
+    /// Whether a measurement is active; `None` if there are no results either.
+    pub fn activity(&self) -> Option<bool> {
+        let mut measurement = self.measurement.lock();
+        measurement
+            .is_some()
+            .then(|| self.active(&mut measurement).is_some())
+    }
+
+    /// The measurement, unless it has ended or its time is over.
+    fn active<'m>(&self, measurement: &'m mut Option<Measurement>) -> Option<&'m mut Measurement> {
+        let running = measurement.as_mut().filter(|it| it.ended.is_none())?;
+        if running.began.0.elapsed() < running.longest() {
+            return Some(running);
+        }
+        self.stop(running);
+        None
+    }
+
+    fn stop(&self, measurement: &mut Measurement) {
+        measurement.ended = Some(measurement.so_far());
+        self.is_active.store(false, Relaxed);
+    }
+}
+
+impl MeteredCalls {
+    /// The sizes of a transaction's replies, relative to each other.
+    pub fn weights(&self, reply: &Reply) -> Vec<u64> {
+        match reply {
+            Reply::Array(items) if items.len() == self.0.len() => {
+                items.iter().map(|it| it.weight() as u64).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn meter(call: Call) -> (Vec<Bytes>, u64) {
+    if !call.spec.allows(call.args.len()) {
+        return (Vec::new(), 0);
+    }
+    let header = |number: usize| number.max(1).ilog10() as usize + 4;
+    let arguments: usize = call
+        .args
+        .iter()
+        .map(|arg| header(arg.len()) + arg.len() + 2)
+        .sum();
+    let keys = call.keys().filter(|key| key.len() <= MAX_KEY_BYTES);
+    (
+        keys.cloned().collect(),
+        (header(call.args.len()) + arguments) as u64,
+    )
+}
+
+impl Measurement {
+    fn new(options: HotkeysOptions) -> Measurement {
+        Measurement {
+            options,
+            began_wall: wall(),
+            began: (Instant::now(), Process::read().cpu()),
+            ended: None,
+            sums: Default::default(),
+            by_time: Ranking::default(),
+            by_bytes: Ranking::default(),
+            rng: Rng::new(wall().as_nanos() as u64),
+        }
+    }
+
+    fn longest(&self) -> Duration {
+        self.options
+            .seconds
+            .map_or(Duration::MAX, Duration::from_secs)
+    }
+
+    fn so_far(&self) -> (Duration, CpuFacts) {
+        (
+            self.began.0.elapsed().min(self.longest()),
+            Process::read().cpu(),
+        )
+    }
+
+    fn count(&mut self, keys: &[Bytes], micros: u64, bytes: u64) {
+        let Some(first) = keys.first() else { return };
+        let is_selected = self
+            .options
+            .slots
+            .as_ref()
+            .is_none_or(|it| it.contains(&Slot::of(first).number()));
+        let is_sampled = is_selected && self.rng.below(self.options.sample) == 0;
+        for (sum, counts) in self.sums.iter_mut().zip([is_sampled, is_selected, true]) {
+            if counts {
+                *sum = [sum[0] + micros, sum[1] + bytes];
+            }
+        }
+        for key in keys.iter().filter(|_| is_sampled) {
+            if self.options.cpu {
+                self.by_time.add(key, micros.div_ceil(keys.len() as u64));
+            }
+            if self.options.net {
+                self.by_bytes.add(key, bytes / keys.len() as u64);
+            }
+        }
+    }
+
+    fn results(&self, own_slots: &BTreeSet<u16>) -> Reply {
+        let (options, now) = (&self.options, self.so_far());
+        let ((lasted, cpu), before) = (self.ended.as_ref().unwrap_or(&now), &self.began.1);
+        let [sampled, selected, all] = self.sums;
+        let selects = options.slots.is_some();
+        let samples = selects && options.sample > 1;
+        let fields = [
+            (true, "tracking-active", int(self.ended.is_none().into())),
+            (true, "sample-ratio", int(options.sample)),
+            (
+                true,
+                "selected-slots",
+                ranges(options.slots.as_ref().unwrap_or(own_slots)),
+            ),
+            (
+                samples,
+                "sampled-commands-selected-slots-us",
+                int(sampled[0]),
+            ),
+            (selects, "all-commands-selected-slots-us", int(selected[0])),
+            (true, "all-commands-all-slots-us", int(all[0])),
+            (
+                samples,
+                "net-bytes-sampled-commands-selected-slots",
+                int(sampled[1]),
+            ),
+            (
+                selects,
+                "net-bytes-all-commands-selected-slots",
+                int(selected[1]),
+            ),
+            (true, "net-bytes-all-commands-all-slots", int(all[1])),
+            (
+                true,
+                "collection-start-time-unix-ms",
+                int(self.began_wall.as_millis() as u64),
+            ),
+            (
+                true,
+                "collection-duration-ms",
+                int(lasted.as_millis() as u64),
+            ),
+            (
+                options.cpu,
+                "total-cpu-time-user-ms",
+                int(cpu.user_us.saturating_sub(before.user_us) / 1000),
+            ),
+            (
+                options.cpu,
+                "total-cpu-time-sys-ms",
+                int(cpu.system_us.saturating_sub(before.system_us) / 1000),
+            ),
+            (options.net, "total-net-bytes", int(self.by_bytes.total)),
+            (
+                options.cpu,
+                "by-cpu-time-us",
+                self.by_time.top(options.count),
+            ),
+            (
+                options.net,
+                "by-net-bytes",
+                self.by_bytes.top(options.count),
+            ),
+        ];
+        let shown = fields.into_iter().filter(|(is_shown, ..)| *is_shown);
+        Reply::array([Reply::map(shown.map(|(_, name, value)| (name, value)))])
+    }
+}
+
+impl Ranking {
+    fn add(&mut self, key: &Bytes, weight: u64) {
+        self.total += weight;
+        if let Some((known, _)) = self.keys.get_mut(key) {
+            *known += weight;
+            return;
+        }
+        if self.bytes > RANKING_BYTES && self.keys.len() >= LEAST_ENTRIES {
+            let mut keys: Vec<_> = self.keys.drain().collect();
+            keys.sort_unstable_by_key(|(_, (known, before))| Reverse(known + before));
+            for (key, (known, before)) in keys.split_off(keys.len() / 2) {
+                self.dropped = self.dropped.max(known + before);
+                self.bytes -= key.len() + ENTRY_BYTES;
+            }
+            self.keys.extend(keys);
+        }
+        // A copy, since the argument holds on to the connection's buffer.
+        self.keys
+            .insert(Bytes::copy_from_slice(key), (weight, self.dropped));
+        self.bytes += key.len() + ENTRY_BYTES;
+    }
+
+    fn top(&self, count: usize) -> Reply {
+        let mut keys: Vec<_> = self
+            .keys
+            .iter()
+            .map(|(key, (weight, _))| (*weight, key))
+            .collect();
+        keys.sort_unstable();
+        let top = keys.into_iter().rev().take(count);
+        Reply::array(top.flat_map(|(weight, key)| [Reply::Bulk(key.clone()), int(weight)]))
+    }
+}
+
+/// Runs of slots: the first and the last of each, or a single slot.
+fn ranges(slots: &BTreeSet<u16>) -> Reply {
+    let slots: Vec<u64> = slots.iter().copied().map(u64::from).collect();
+    Reply::array(
+        slots
+            .chunk_by(|slot, next| slot + 1 == *next)
+            .map(|run| match run {
+                [first, .., last] => Reply::array([int(*first), int(*last)]),
+                single => Reply::array(single.iter().copied().map(int)),
+            }),
+    )
+}
+
+fn int(number: u64) -> Reply {
+    Reply::Int(number.try_into().unwrap_or(i64::MAX))
+}

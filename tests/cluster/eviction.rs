@@ -1,0 +1,416 @@
+//! Nodes as a cache: `max-data`, and the policies of eviction. Full disks are in `disk.rs`.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use redynamo::base::rng::Rng;
+
+use super::backup::noise;
+use super::export::redis::Redis;
+use super::process::{Cluster, Node, SPREAD, eventually};
+use super::users::ok;
+use super::wire::{Value, Wire, request};
+
+/// With these, a busy machine makes no node look silent.
+const PATIENT: [&str; 6] = [
+    "--peer-timeout-ms",
+    "20000",
+    "--failure-timeout-ms",
+    "20000",
+    "--partitions",
+    "16",
+];
+
+pub fn figure(wire: &mut Wire, name: &str) -> u64 {
+    let text = wire.say("INFO memory stats").text();
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.unwrap().parse().unwrap()
+}
+
+/// Sets `max-data`, and waits until it holds.
+fn bound(wire: &mut Wire, bytes: u64) {
+    ok(wire, &[&format!("CONFIG SET max-data {bytes}")]);
+    eventually("the data is within its bound", || {
+        figure(wire, "max_data") == bytes && figure(wire, "used_data") <= bytes
+    });
+}
+
+/// Runs a command for each number, which replaces `#`. A value of 1,000 bytes replaces `$`. Returns the sum of the integer replies.
+fn each(wire: &mut Wire, numbers: Range<u64>, line: &str) -> i64 {
+    let line = line.replace('$', &"v".repeat(1000));
+    let fill_in = |n: u64| {
+        request(
+            &line
+                .replace('#', &n.to_string())
+                .split(' ')
+                .collect::<Vec<_>>(),
+        )
+    };
+    let requests: Vec<_> = numbers.map(fill_in).collect();
+    let replies = requests.chunks(200).flat_map(|some| wire.pipeline(some));
+    let numbers = replies.map(|reply| match reply {
+        Value::Error(why) => panic!("{why}"),
+        Value::Int(number) => number,
+        _ => 0,
+    });
+    numbers.sum()
+}
+
+#[test]
+fn each_policy_evicts_its_own_kind_of_keys() {
+    let cluster = Cluster::of(1, &PATIENT);
+    let wire = &mut cluster.nodes[0].wire();
+    let groups = ["oldest", "unused", "rare", "ending"];
+    let orders = [
+        ("lrm", "oldest"),
+        ("lru", "unused"),
+        ("lfu", "rare"),
+        ("ttl", "ending"),
+        ("random", ""),
+    ];
+    for (scope, (order, expected)) in ["allkeys", "volatile"]
+        .into_iter()
+        .flat_map(|it| orders.map(|order| (it, order)))
+    {
+        if (scope, order) == ("allkeys", "ttl") {
+            continue;
+        }
+        let settings = format!(
+            "CONFIG SET max-data 0 lfu-log-factor 0 lfu-decay-time 0 maxmemory-policy {scope}-{order}"
+        );
+        ok(wire, &["FLUSHALL", &settings]);
+        let (lasting, ttl) = if scope == "volatile" {
+            (100, " EX 9000")
+        } else {
+            (0, "")
+        };
+        each(wire, 0..lasting, "SET lasting:# $");
+        for group in groups {
+            each(
+                wire,
+                0..100,
+                &format!(
+                    "SET {group}:# ${}",
+                    if group == "ending" { " EX 900" } else { ttl }
+                ),
+            );
+            sleep(Duration::from_millis(2));
+        }
+        for (group, times) in [("unused", 3), ("oldest", 3), ("rare", 1), ("ending", 3)] {
+            (0..times).for_each(|_| _ = each(wire, 0..100, &format!("STRLEN {group}:#")));
+            if (order, group) == ("lru", "unused") {
+                sleep(Duration::from_secs(1));
+            }
+        }
+        let used = figure(wire, "used_data");
+        bound(wire, used - 50_000);
+        let lost = groups.map(|group| 100 - each(wire, 0..100, &format!("EXISTS {group}:#")));
+        let all: i64 = lost.iter().sum();
+        let is_right = match groups.iter().position(|group| *group == expected) {
+            Some(at) => lost[at] * 3 > all * 2,
+            None => lost.iter().all(|lost| lost * 3 < all * 2),
+        };
+        assert!(
+            is_right && (45..60).contains(&all),
+            "{scope}-{order}: {lost:?}"
+        );
+        assert_eq!(each(wire, 0..100, "EXISTS lasting:#") as u64, lasting);
+    }
+}
+
+#[test]
+fn writes_are_refused_only_while_no_key_can_be_evicted() {
+    for count in [1, 3] {
+        let cluster = Cluster::of(count, &[&PATIENT[..], &SPREAD].concat());
+        let wire = &mut cluster.nodes[count - 1].wire();
+        each(wire, 0..100, "SET k:# $");
+        each(wire, 0..1, "HSETEX fields EX 900 FIELDS 1 f v");
+        for policy in ["noeviction", "volatile-lru"] {
+            ok(
+                wire,
+                &[&format!(
+                    "CONFIG SET max-data 50kb maxmemory-policy {policy}"
+                )],
+            );
+            for line in [
+                "SET k:0 v",
+                "DYNAMO.WITH W 1 SET k:0 v",
+                "EVAL return(redis.call('SET',KEYS[1],1)) 1 k:0",
+            ] {
+                eventually(
+                    line,
+                    || matches!(wire.say(line), Value::Error(it) if it.starts_with("OOM ")),
+                );
+            }
+            eventually("a transaction is refused", || {
+                let [_, set, exec] = ["MULTI", "SET k:0 v", "EXEC"].map(|line| wire.say(line));
+                set.is_error() && exec.error().starts_with("EXECABORT")
+            });
+            assert_eq!(wire.say("DBSIZE").int(), 101);
+        }
+        assert_eq!(
+            wire.say("EVAL return(redis.call('DEL',KEYS[1])) 1 k:0")
+                .int(),
+            1
+        );
+        ok(
+            wire,
+            &["CONFIG SET maxmemory-policy allkeys-lru", "SET k:0 v"],
+        );
+        bound(wire, 50 << 10);
+    }
+}
+
+#[test]
+fn all_types_count_and_are_evicted_and_a_restart_finds_the_same_size() {
+    let mut cluster = Cluster::of(1, &PATIENT);
+    let node = &mut cluster.nodes[0];
+    let wire = &mut node.wire();
+    ok(
+        wire,
+        &["CONFIG SET maxmemory 1 maxmemory-policy allkeys-lru max-data 50%"],
+    );
+    eventually("the bound is half of the disk", || {
+        let half = node.figure("redynamo_disk_size_bytes") / 100 * 50;
+        half > 0 && node.figure("redynamo_data_limit_bytes") == half
+    });
+    let writes = [
+        "APPEND text $",
+        "HSET hash # $",
+        "SADD set #$",
+        "ZADD zset # #$",
+        "RPUSH list $",
+        "XADD stream * f $",
+    ];
+    for (at, removal) in [
+        "FLUSHALL",
+        "DEL text hash set zset list stream",
+        "DEL text hash set zset list stream",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        wire.say(removal);
+        assert_eq!(figure(wire, "used_data"), 0);
+        for write in writes {
+            let before = figure(wire, "used_data");
+            each(wire, 0..300, write);
+            assert!(
+                at > 0 || (300_000..700_000).contains(&(figure(wire, "used_data") - before)),
+                "{write}"
+            );
+        }
+        if at == 1 {
+            wire.say("FLUSHALL");
+        }
+    }
+    let used = figure(wire, "used_data");
+    assert_eq!(figure(wire, "evicted_keys"), 0);
+    node.kill();
+    let wire = &mut node.serve().wire();
+    assert!(figure(wire, "used_data").abs_diff(used) < used / 10);
+    bound(wire, 1);
+    assert_eq!(wire.say("DBSIZE").int(), 0);
+}
+
+#[test]
+fn a_cold_database_goes_before_a_hot_one_and_watchers_notice() {
+    let cluster = Cluster::of(1, &["--maxmemory-policy", "allkeys-lru"]);
+    let (cold, hot) = (&mut cluster.nodes[0].wire(), &mut cluster.nodes[0].wire());
+    cold.say("SELECT 5");
+    each(cold, 0..600, "SET {tag}# $");
+    each(cold, 0..600, "WATCH {tag}#");
+    sleep(Duration::from_millis(2));
+    each(hot, 0..600, "SET k:# $");
+    bound(hot, 1_000_000);
+    assert!(hot.say("DBSIZE").int() > 590);
+    cold.say("MULTI");
+    assert_eq!(cold.say("EXEC"), Value::Nil);
+}
+
+#[test]
+fn coordinators_evict_for_the_one_full_node_and_all_replicas_follow() {
+    const BOUND: u64 = 300_000;
+    let words = [
+        &PATIENT[..],
+        &SPREAD,
+        &[
+            "--maxmemory-policy",
+            "allkeys-lru",
+            "--notify-keyspace-events",
+            "Eeg",
+        ],
+    ]
+    .concat();
+    let mut cluster = Cluster::placed(3, &words, |node| {
+        if node.name == "node-2" {
+            node.words
+                .extend(["--max-data".to_owned(), BOUND.to_string()]);
+        }
+    });
+    cluster.nodes.sort_by_key(|node| node.name == "node-2");
+    let (wire, mut listener) = (&mut cluster.nodes[0].wire(), cluster.nodes[1].wire());
+    listener.say("PSUBSCRIBE __keyevent@0__:*");
+    each(wire, 0..1500, "SET k:# $");
+    let all =
+        |name: &str| -> Vec<u64> { cluster.nodes.iter().map(|node| node.figure(name)).collect() };
+    let mut evicted = Vec::new();
+    eventually("all replicas are equal, and just within the bound", || {
+        let sizes = all("redynamo_data_bytes");
+        evicted = all("redis_evicted_keys_total");
+        sizes
+            .iter()
+            .all(|size| *size == sizes[0] && (BOUND * 8 / 10..=BOUND).contains(size))
+            && evicted.iter().sum::<u64>() + wire.say("DBSIZE").int() as u64 == 1500
+    });
+    assert_eq!(all("redynamo_data_limit_bytes"), [0, 0, BOUND]);
+    assert!(evicted.iter().all(|count| *count > 100), "{evicted:?}");
+    let mut keys = BTreeSet::new();
+    for _ in 0..evicted.iter().sum::<u64>() {
+        let message = listener.read().unwrap();
+        assert_eq!(message.items()[2].text(), "__keyevent@0__:evicted");
+        assert!(keys.insert(message.items()[3].text()));
+    }
+    assert!(
+        wire.say("KEYS *")
+            .items()
+            .iter()
+            .all(|key| !keys.contains(&key.text()))
+    );
+}
+
+/// Clients that read keys of a Zipf distribution, and write those that they miss.
+struct ZipfLoad {
+    /// The summed weights of the keys.
+    weights: Vec<f64>,
+    value: String,
+    /// How many keys each client writes.
+    writes: u64,
+}
+
+impl ZipfLoad {
+    const CLIENTS: u64 = 4;
+
+    /// A load that writes ten times `bound`, among twenty times the keys that fit.
+    fn new(bound: u64) -> ZipfLoad {
+        let fitting = bound / 1000;
+        let weights = (1..=fitting * 20).scan(0.0, |sum, rank| {
+            *sum += (rank as f64).powf(-0.99);
+            Some(*sum)
+        });
+        ZipfLoad {
+            weights: weights.collect(),
+            value: noise(1, 1000),
+            writes: fitting * 10 / Self::CLIENTS,
+        }
+    }
+
+    /// Returns the hit rate in percent. Calls `watch` meanwhile.
+    fn run(&self, ports: &[u16], mut watch: impl FnMut()) -> f64 {
+        thread::scope(|scope| {
+            let start = |(seed, port): (u64, u16)| scope.spawn(move || self.client(port, seed));
+            let clients: Vec<_> = (0..Self::CLIENTS)
+                .zip(ports.iter().copied().cycle())
+                .map(start)
+                .collect();
+            while !clients.iter().all(|client| client.is_finished()) {
+                watch();
+                sleep(Duration::from_millis(20));
+            }
+            clients
+                .into_iter()
+                .map(|client| client.join().unwrap())
+                .sum::<f64>()
+                / Self::CLIENTS as f64
+        })
+    }
+
+    fn client(&self, port: u16, seed: u64) -> f64 {
+        let (mut wire, mut rng, mut reads, mut misses) = (Wire::to(port), Rng::new(seed), 0, 0);
+        while misses < self.writes {
+            let keys: [String; 32] = std::array::from_fn(|_| {
+                let drawn = rng.next_u64() as f64 / u64::MAX as f64 * self.weights.last().unwrap();
+                format!(
+                    "key:{:08}",
+                    self.weights.partition_point(|sum| *sum < drawn)
+                )
+            });
+            let found = wire.pipeline(&keys.each_ref().map(|key| request(&["GET", key])));
+            assert!(!found.iter().any(Value::is_error), "{found:?}");
+            let missed = keys
+                .iter()
+                .zip(found)
+                .filter(|(_, value)| *value == Value::Nil);
+            let writes: Vec<_> = missed
+                .map(|(key, _)| request(&["SET", key, &self.value]))
+                .collect();
+            for reply in wire.pipeline(&writes) {
+                assert_eq!(reply, "OK".into());
+            }
+            (reads, misses) = (reads + keys.len(), misses + writes.len() as u64);
+        }
+        100.0 - 100.0 * misses as f64 / reads as f64
+    }
+}
+
+/// Runs the load on nodes, and on a Redis that has room for as many keys.
+fn compare_with_redis(nodes: usize, policy: &str, bytes: u64) {
+    let (load, words) = (ZipfLoad::new(bytes), ["--maxmemory-policy", policy]);
+    let cluster = Cluster::of(nodes, &[&PATIENT[..4], &words].concat());
+    let mut wires: Vec<Wire> = cluster.nodes.iter().map(Node::wire).collect();
+    wires.iter_mut().for_each(|wire| bound(wire, bytes));
+    let (mut least, mut most, began) = (u64::MAX, 0, Instant::now());
+    let ours = load.run(&cluster.ports(), || {
+        for wire in &mut wires {
+            let is_evicting = figure(wire, "evicted_keys") > 0;
+            let used = figure(wire, "used_data");
+            (least, most) = (
+                if is_evicting { least.min(used) } else { least },
+                most.max(used),
+            );
+        }
+    });
+    let (took, keys) = (began.elapsed(), wires[0].say("DBSIZE").int());
+    let files = cluster.nodes[0].figure("redynamo_storage_disk_bytes");
+    drop(cluster);
+
+    let redis = Redis::start(&words);
+    let wire = &mut redis.wire();
+    each(wire, 0..keys as u64, "SET key:-# $");
+    // The buffers of its clients count against its memory.
+    let memory = figure(wire, "used_memory") + ZipfLoad::CLIENTS * 50_000;
+    ok(
+        wire,
+        &["FLUSHALL", &format!("CONFIG SET maxmemory {memory}")],
+    );
+    let theirs = load.run(&[redis.port], || {});
+    println!(
+        "{policy}, {nodes} nodes, max-data {bytes}: {took:.1?}, data {least} to {most}, files {files}; \
+         hits {ours:.1} % with {keys} keys, Redis {theirs:.1} % with {}",
+        wire.say("DBSIZE").int()
+    );
+    assert!(least.abs_diff(bytes) <= bytes / 10 && most <= bytes + bytes / 10);
+    assert!(ours >= theirs - 3.0);
+}
+
+#[test]
+#[ignore = "needs redis-server"]
+fn a_cache_takes_ten_times_its_bound_and_hits_as_often_as_redis() {
+    compare_with_redis(1, "allkeys-lru", 2 << 20);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long: writes more than a gigabyte"]
+    fn a_large_cache_takes_ten_times_its_bound_and_hits_as_often_as_redis() {
+        compare_with_redis(1, "allkeys-lru", 64 << 20);
+        compare_with_redis(1, "allkeys-lfu", 16 << 20);
+        compare_with_redis(3, "allkeys-lru", 16 << 20);
+    }
+}
