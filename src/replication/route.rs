@@ -138,8 +138,8 @@ impl Coordinator {
             return self.start_prepared(region, task);
         }
         if !task.spec.only_looks {
-            let now = self.env.now_ms();
-            let note = |key: &Bytes| self.replica.access_stats().note(task.db, key, now);
+            let (now, writes) = (self.env.now_ms(), task.spec.flags.has(Flags::WRITE));
+            let note = |key: &Bytes| self.replica.access_stats().note(task.db, key, now, writes);
             match task.spec.keys.single(&task.args) {
                 Some(key) => note(key),
                 None => self.keys_of(&task).for_each(note),

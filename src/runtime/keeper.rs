@@ -332,6 +332,14 @@ impl Keeper {
                 is_compacting: usage.compactions_running + usage.flushes_pending > 0,
             });
         }
+        // A running merge counts twice: in the room that it has taken, and in the room that it needs. A cache lives near
+        // its reserve, and would refuse writes at each merge. Its writers wait for that room instead.
+        let evicts = self.settings.config().eviction.policy.is_some();
+        let needs = if evicts && self.intake == Intake::All && usage.compactions_running > 0 {
+            needs.without_merge()
+        } else {
+            needs
+        };
         Some(Left { room, needs })
     }
 

@@ -93,6 +93,11 @@ impl DiskNeeds {
             .fold(self.least, u64::saturating_add)
     }
 
+    /// The needs apart from the next merge.
+    pub fn without_merge(self) -> DiskNeeds {
+        DiskNeeds { merging: 0, ..self }
+    }
+
     /// Which changes to accept with `free` bytes left, given the previous level `before`. A
     /// restriction is lifted only with some margin, so that it does not flap.
     pub fn intake(&self, free: u64, before: Intake) -> Intake {

@@ -123,6 +123,22 @@ fn each_policy_evicts_its_own_kind_of_keys() {
 }
 
 #[test]
+fn a_miss_does_not_count_as_a_use_of_the_key_that_is_then_written() {
+    let cluster = Cluster::of(
+        1,
+        &["--maxmemory-policy", "allkeys-lfu", "--lfu-decay-time", "0"],
+    );
+    let wire = &mut cluster.nodes[0].wire();
+    for line in ["GET k:0", "SET k:0 v", "SET k:1 v", "SET k:2 v", "GET k:2"] {
+        wire.say(line);
+    }
+    assert_eq!(
+        [0, 1, 2].map(|n| wire.say(&format!("OBJECT FREQ k:{n}")).int()),
+        [5, 5, 6]
+    );
+}
+
+#[test]
 fn writes_are_refused_only_while_no_key_can_be_evicted() {
     for count in [1, 3] {
         let cluster = Cluster::of(count, &[&PATIENT[..], &SPREAD].concat());
@@ -186,33 +202,26 @@ fn all_types_count_and_are_evicted_and_a_restart_finds_the_same_size() {
         "RPUSH list $",
         "XADD stream * f $",
     ];
-    for (at, removal) in [
-        "FLUSHALL",
-        "DEL text hash set zset list stream",
-        "DEL text hash set zset list stream",
-    ]
-    .into_iter()
-    .enumerate()
-    {
+    let mut used = 0;
+    for write in writes {
+        each(wire, 0..300, write);
+        let before = std::mem::replace(&mut used, figure(wire, "used_data"));
+        assert!((300_000..700_000).contains(&(used - before)), "{write}");
+    }
+    let is_as_before = |wire: &mut Wire| figure(wire, "used_data").abs_diff(used) < used / 100;
+    // Both leave hidden rows, some of which are overwritten before they are purged.
+    for removal in ["FLUSHALL", "DEL text hash set zset list stream"] {
         wire.say(removal);
         assert_eq!(figure(wire, "used_data"), 0);
         for write in writes {
-            let before = figure(wire, "used_data");
             each(wire, 0..300, write);
-            assert!(
-                at > 0 || (300_000..700_000).contains(&(figure(wire, "used_data") - before)),
-                "{write}"
-            );
         }
-        if at == 1 {
-            wire.say("FLUSHALL");
-        }
+        eventually(removal, || is_as_before(wire));
     }
-    let used = figure(wire, "used_data");
     assert_eq!(figure(wire, "evicted_keys"), 0);
     node.kill();
     let wire = &mut node.serve().wire();
-    assert!(figure(wire, "used_data").abs_diff(used) < used / 10);
+    eventually("a restart finds the same size", || is_as_before(wire));
     bound(wire, 1);
     assert_eq!(wire.say("DBSIZE").int(), 0);
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use arc_swap::ArcSwapOption;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::usage_table::UsageTable;
+use super::usage_table::{INITIAL_COUNT, UsageTable, decay_in};
 use crate::base::eviction::{EvictionOrder, EvictionRules};
 use crate::base::id::Db;
 use crate::model::view::KeyUsage;
@@ -74,21 +74,21 @@ impl AccessStats {
     }
 
     /// A command uses a key.
-    pub fn note(&self, db: Db, key: &[u8], now_ms: u64) {
+    pub fn note(&self, db: Db, key: &[u8], now_ms: u64, writes: bool) {
         let hash = hash(db, key);
         let (recent, new) = (self.recent(hash), entry(hash, now_ms));
         if recent.load(Relaxed) != new {
             recent.store(new, Relaxed);
         }
         if self.covers_all.load(Relaxed) {
-            self.note_among_all(hash);
+            self.note_among_all(hash, writes);
         }
     }
 
     #[inline(never)]
-    fn note_among_all(&self, hash: u64) {
+    fn note_among_all(&self, hash: u64, writes: bool) {
         if let Some(all) = &*self.all.load() {
-            all.note(hash, self.log_factor.load(Relaxed));
+            all.note(hash, writes, self.log_factor.load(Relaxed));
         }
     }
 
@@ -126,7 +126,13 @@ impl AccessStats {
             backdated: recent.is_some_and(|it| it & BACKDATED != 0),
         };
         match &*self.all.load() {
-            Some(all) if all.counts => usage.frequency = Some(all.state(hash).unwrap_or(0)),
+            Some(all) if all.counts => {
+                // A recent key has no entry if it was used before the policy was set.
+                let once = |last: u64| {
+                    INITIAL_COUNT.saturating_sub(decay_in(now_ms.saturating_sub(last), 1))
+                };
+                usage.frequency = Some(all.state(hash).or(usage.last_ms.map(once)).unwrap_or(0));
+            }
             Some(all) if !usage.backdated => {
                 // A period after the known second belongs to another key with the same entry.
                 let latest = usage.last_ms.map_or(now_ms, |second| second + 999);
@@ -162,7 +168,7 @@ mod tests {
     fn the_last_use_of_a_key_is_known() {
         let access_stats = AccessStats::default();
         assert_eq!(access_stats.of(Db(0), b"k", 9_000), KeyUsage::default());
-        access_stats.note(Db(0), b"k", 7_500);
+        access_stats.note(Db(0), b"k", 7_500, false);
         assert_eq!(access_stats.of(Db(0), b"k", 9_000).last_ms, Some(7_000));
         assert_eq!(access_stats.of(Db(1), b"k", 9_000).last_ms, None);
     }
@@ -180,7 +186,7 @@ mod tests {
             );
             stats.tend(7_000, 1, 200_000, 1 << 20);
             let keys = || (0..200_000u32).map(u32::to_be_bytes);
-            keys().for_each(|key| stats.note(Db(0), &key, 7_000));
+            keys().for_each(|key| stats.note(Db(0), &key, 7_000, false));
             let usages = keys().map(|key| stats.of(Db(0), &key, 9_000));
             let known = usages.filter(|it| {
                 it.frequency

@@ -81,9 +81,11 @@ impl UsageTable {
     }
 
     /// Records a use of the key with this hash.
-    pub fn note(&self, hash: u64, log_factor: u64) {
+    pub fn note(&self, hash: u64, writes: bool, log_factor: u64) {
         let state = if self.counts {
-            self.state(hash).map_or(INITIAL_COUNT, |count| {
+            // A first read may be a miss. The write that follows must leave a new key's counter, below that of a key with a hit.
+            let first = INITIAL_COUNT - u8::from(!writes);
+            self.state(hash).map_or(first, |count| {
                 let odds = u64::from(count.saturating_sub(INITIAL_COUNT)) * log_factor + 1;
                 let seed = hash.wrapping_add(self.draws.mine().fetch_add(1, Relaxed));
                 count.saturating_add(u8::from(Rng::new(seed).below(odds) == 0))
@@ -225,7 +227,7 @@ mod tests {
         let table = UsageTable::new(false, 0);
         for second in 0..3_000 {
             table.advance(second * 1000, 1);
-            table.note(hash(second), 10);
+            table.note(hash(second), true, 10);
         }
         assert!(table.grown(1_000_000, 128 << 10).is_none());
         let table = table.grown(100_000, u64::MAX).unwrap();
@@ -239,8 +241,8 @@ mod tests {
     #[test]
     fn a_frequent_key_outlasts_a_flood_and_its_counter_decays() {
         let table = UsageTable::new(true, 0);
-        (0..10_000).for_each(|_| table.note(hash(0), 10));
-        (1..200_000).for_each(|key| table.note(hash(key), 10));
+        (0..10_000).for_each(|_| table.note(hash(0), true, 10));
+        (1..200_000).for_each(|key| table.note(hash(key), true, 10));
         let count = table.state(hash(0)).unwrap();
         assert!((35..65).contains(&count), "{count}");
         table.advance(10 * MINUTE_MS, 2);

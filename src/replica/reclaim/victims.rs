@@ -214,7 +214,7 @@ fn rank(
             let least = INITIAL_COUNT
                 .saturating_sub(decay_in(now.saturating_sub(written), rules.decay_minutes));
             (
-                usage.frequency.filter(|count| *count > 0).unwrap_or(least),
+                usage.frequency.unwrap_or(0).max(least),
                 usage.used_ms(written),
             )
         }

@@ -235,11 +235,12 @@ impl Coordinator {
         Ok(self.waiters.serving_changed(task, changed, started))
     }
 
-    /// Notes the use of a command's keys, for `OBJECT IDLETIME` and `OBJECT FREQ`.
+    /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
     pub(in crate::replication) fn note_use(&self, db: Db, call: &Call, now: u64) {
         if !call.spec.only_looks {
             let stats = self.replica.access_stats();
-            call.keys().for_each(|key| stats.note(db, key, now));
+            call.keys()
+                .for_each(|key| stats.note(db, key, now, call.spec.counts_as_write()));
         }
     }
 }

@@ -334,7 +334,7 @@ impl Participant {
                 }));
                 RowKey::decode(head)
                     .iter()
-                    .for_each(|it| replica.access_stats().note(it.db, &it.key, now));
+                    .for_each(|it| replica.access_stats().note(it.db, &it.key, now, false));
             }
         }
         let reapable = regions
