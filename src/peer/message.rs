@@ -9,6 +9,7 @@ use super::awaited::Awaited;
 use super::batch::{Acknowledgement, ChangeBatch};
 use super::changed_keys::KeyLogPage;
 use super::export::FeedStep;
+use super::fill::FillReport;
 use super::idempotency::IdempotencyId;
 use super::question::RowQuestion;
 use super::refusal::PeerRefusal;
@@ -184,6 +185,11 @@ pub enum Request {
     },
     /// Tallies of regions.
     Tally(Vec<Region>),
+    /// How full are you?
+    Fill {
+        /// My clients are running out of credit: evict now.
+        is_urgent: bool,
+    },
     /// Clear these regions, as their coordinator.
     Clear {
         /// Which.
@@ -372,6 +378,8 @@ pub enum Response {
     Settings(Vec<SettingRecord>),
     /// Sums of tallies.
     Tally(Tally),
+    /// How full I am.
+    Fill(FillReport),
     /// What I know of users now.
     Users {
         /// All of them, if they were asked for.

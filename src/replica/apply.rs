@@ -19,6 +19,7 @@ pub(super) use self::several::RegionDraft;
 use self::storing::{put, stored_form};
 use super::cache::ranks::Moved;
 use super::cache::row_cache::NewHead;
+use super::data_size::DataSize;
 use super::doubt::version_names_unissued;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
@@ -62,6 +63,7 @@ struct ReadyRows {
     marks: SmallVec<[(u128, u128, Option<Bytes>); 1]>,
     others: Vec<Change>,
     moved: Moved,
+    growth: DataSize,
 }
 
 impl ReadyRows {
@@ -533,15 +535,17 @@ impl Replica {
                 .syncs_in_flight
                 .note_gone(&gone_with(&row_update, gained));
         }
+        let mut growth = DataSize::default();
         let (mut heads, cells, moved) = if row_update.iter().all(RowUpdate::is_alone) {
             (row_update, Others::new(), Moved::new())
         } else {
-            self.with_summaries(state, row_update)?
+            self.with_summaries(state, row_update, &mut growth)?
         };
         let (mut marks, mut others) = (SmallVec::new(), Vec::with_capacity(cells.len()));
         for head in &mut heads {
             let shown = state.clear.is_none().then_some(&*head.before);
             self.page(state, pages, (&head.row, shown), &mut head.after)?;
+            growth.count_head(&head.row, &head.before, &head.after);
             let difference = difference(self.hash_seed, &head.row, &head.before, &head.after);
             marks.push((
                 self.row_cache.hash(&head.row),
@@ -573,6 +577,7 @@ impl Replica {
             marks,
             others,
             moved,
+            growth,
         })
     }
 
@@ -590,7 +595,9 @@ impl Replica {
             marks,
             others,
             moved,
+            growth,
         } = ready;
+        state.size.add(&growth);
         state.last = ticket;
         for (head, (hash, difference, stored)) in heads.into_iter().zip(marks) {
             state
@@ -652,6 +659,7 @@ impl Replica {
             cell,
         );
         state.count(token, &Cell::default(), cell);
+        state.size.count_head(row, &Cell::default(), cell);
     }
 }
 

@@ -8,3 +8,4 @@ pub(super) mod ranks;
 pub(super) mod region_rows;
 pub(super) mod row_cache;
 mod row_table;
+pub(super) mod usage_table;
