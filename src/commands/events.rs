@@ -54,7 +54,7 @@ impl Classes {
     /// `x`: what has expired.
     pub const EXPIRED: Classes = Classes(1 << 8);
     /// `e`: what was evicted.
-    pub const EVICTED: Classes = Classes(1 << 24);
+    pub const EVICTED: Classes = Classes(1 << 25);
     /// `t`
     pub const STREAM: Classes = Classes(1 << 9);
     /// `n`: keys that were not there before.
