@@ -81,6 +81,12 @@ pub const MAX_FAN_OUTS_BEHIND: usize = 65_536;
 /// See [`MAX_FAN_OUTS_BEHIND`].
 pub const MAX_BYTES_BEHIND: usize = 128 * 1024 * 1024;
 
+/// Most keys and elements that `SWAPDB` moves. It holds them in memory, and other commands wait for it.
+pub const MAX_SWAPPED_ROWS: usize = 250_000;
+
+/// Most bytes of their names and values.
+pub const MAX_SWAPPED_BYTES: usize = 256 * 1024 * 1024;
+
 /// Most siblings a client's write may leave in one row. Merging never refuses: limits hold at the client's edge only.
 pub const MAX_SIBLINGS: usize = 100;
 

@@ -18,5 +18,7 @@ pub mod rdb;
 pub mod rng;
 pub mod scratch;
 pub mod sha1;
+pub mod stream_settings;
+pub mod version;
 pub mod wire;
 pub mod wording;

@@ -35,8 +35,9 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use self::output::eprint_line;
+use crate::base::version::redis_version;
 use crate::commands::node::info::{OWN_COMMIT, OWN_VERSION};
-use crate::config::{ConfigError, REDIS_VERSION, Settings, Sources};
+use crate::config::{ConfigError, Settings, Sources};
 use crate::server::observe::survey::{doctor, status};
 use crate::storage::FORMAT_VERSION;
 use crate::tls::TlsError;
@@ -454,7 +455,8 @@ async fn look(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<
 
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "v={OWN_VERSION} redis_version={REDIS_VERSION} bits={} commit={OWN_COMMIT} data_format={FORMAT_VERSION}",
+        "v={OWN_VERSION} redis_version={} bits={} commit={OWN_COMMIT} data_format={FORMAT_VERSION}",
+        redis_version(),
         usize::BITS
     )
 });

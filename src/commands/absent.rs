@@ -65,10 +65,6 @@ const REFUSED: &[(&str, &str)] = &[
         "there is no debugger for scripts; a redis-server has one",
     ),
     ("slaveof", NO_REPLICATION),
-    (
-        "swapdb",
-        "two databases cannot change places on all replicas at once; MOVE, COPY with DB and SELECT are there",
-    ),
 ];
 
 const DRAIN: &str = "DYNAMO DRAIN has a node hand over its data and stay";

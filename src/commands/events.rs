@@ -128,7 +128,7 @@ pub fn may_change_nothing(spec: &Spec) -> bool {
 /// Whether a command that [may change nothing](may_change_nothing) has left this key as it was.
 pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
-        !super::stream::has_lost_entries(became, now)
+        !super::stream::has_changed_entries(became)
     } else {
         became.looks_as_before(now)
     }

@@ -14,8 +14,11 @@ use redynamo::commands::core::errors::DB_OUT_OF_RANGE;
 use redynamo::commands::core::session::ClientMode;
 use redynamo::commands::core::spec::{ClusterCall, Handler};
 use redynamo::commands::events::{self, Event};
+use redynamo::commands::generic::swap::{SwapVolume, TakenKey};
 use redynamo::commands::script_host::verify::{forbidden, may_call, verify};
-use redynamo::commands::scripting::{AboutScripts, NO_SCRIPT, Script, ScriptCall};
+use redynamo::commands::scripting::{
+    AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Script, ScriptCall,
+};
 use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
 use redynamo::model::look::{RowPage, kind_of_head};
@@ -394,6 +397,7 @@ impl TestReplica {
             ClusterCall::DbSize => Reply::Int(self.keys(db).len() as i64),
             ClusterCall::RandomKey => Reply::bulk_or_nil(self.keys(db).pop().map(|(_, key)| key)),
             ClusterCall::Flush(which) => self.flush(which)?,
+            ClusterCall::Swap(dbs) => self.swap(dbs)?,
             ClusterCall::CopyTo {
                 source,
                 destination,
@@ -464,6 +468,13 @@ impl TestReplica {
                 self.scripts.insert(program.sha.clone(), program.clone());
                 Reply::Bulk(program.sha)
             }
+            AboutScripts::Show(sha) => Reply::Bulk(
+                self.scripts
+                    .get(&sha)
+                    .ok_or(NO_SCRIPT_TO_SHOW)?
+                    .text
+                    .clone(),
+            ),
             AboutScripts::Exist(shas) => Reply::array(
                 shas.iter()
                     .map(|sha| Reply::Int(self.scripts.contains_key(sha).into())),
@@ -537,6 +548,26 @@ impl TestReplica {
                     .iter()
                     .try_for_each(|(_, key)| draft.remove(key).map(drop))?)
             })?;
+        }
+        Ok(Reply::ok())
+    }
+
+    fn swap(&mut self, [a, b]: [Db; 2]) -> Result<Reply, CommandError> {
+        if b.0 >= DATABASES {
+            return Err(DB_OUT_OF_RANGE.into());
+        }
+        let (mut all, mut moved) = (Vec::new(), SwapVolume::default());
+        for (from, to) in [(a, b), (b, a)] {
+            for (_, key) in self.keys(from) {
+                all.push((
+                    self.edit(from, |draft| TakenKey::take(draft, &key, &mut moved))?,
+                    to,
+                    key,
+                ));
+            }
+        }
+        for (taken, to, key) in all {
+            self.edit(to, |draft| Ok(taken.put(draft, &key)?))?;
         }
         Ok(Reply::ok())
     }

@@ -113,8 +113,6 @@ pub(super) const IGNORED: &[Directive] = &[
     ),
     hidden("slowlog-entry-max-argc", int(0, LONG), "32", Live),
     hidden("slowlog-entry-max-string-len", int(0, LONG), "128", Live),
-    hidden("stream-idmp-duration", int(0, LONG), "100", Live),
-    hidden("stream-idmp-maxsize", int(0, LONG), "100", Live),
     hidden("tcp-keepalive-probes", int(1, LONG), "3", Live),
     hidden("tls-auto-reload-interval", int(0, LONG), "0", Live),
     hidden("unixsocketgroup", SettingKind::Text, "", Fixed),

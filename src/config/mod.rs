@@ -48,9 +48,6 @@ pub use types::{
 };
 pub use value::SettingKind;
 
-/// The version of Redis whose commands, replies and settings are spoken here: what `INFO` calls `redis_version`.
-pub const REDIS_VERSION: &str = "7.2.4";
-
 /// What names of environment variables begin with.
 pub const ENVIRONMENT_PREFIX: &str = "REDYNAMO_";
 

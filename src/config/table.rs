@@ -501,6 +501,14 @@ const CLIENTS: &[Directive] = &[
     ours("stream-node-max-entries", int(0, LONG), "100", Live)
         .cluster_wide()
         .doc("Entries of a stream that XADD and XTRIM remove at a time where ~ allows it."),
+    ours("stream-idmp-duration", int(1, 86_400), "100", Live)
+        .cluster_wide()
+        .doc("Seconds for which a new stream recognises what an idempotent producer repeats; XCFGSET changes one stream."),
+    ours("stream-idmp-maxsize", int(1, 10_000), "100", Live)
+        .cluster_wide()
+        .doc("How many entries of each idempotent producer a new stream recognises."),
+    ours("redis-version", SettingKind::Choice(&["8.8", "7.2"]), "8.8", Fixed)
+        .doc("The version of Redis that clients and scripts are told; with 7.2, XINFO STREAM has only the fields of that one."),
     ours("hash-max-listpack-entries", int(0, LONG), "512", Live)
         .cluster_wide()
         .alias("hash-max-ziplist-entries")

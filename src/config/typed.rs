@@ -12,6 +12,7 @@ use super::types::{
     Bind, Fsync, LogFormat, LogLevel, OutputLimit, Secret, StrictDatabases, Supervised, is_loopback,
 };
 use super::value::SettingKind;
+use crate::base::stream_settings::{IdempotencyWindow, StreamSettings};
 use crate::model::compact::{CompactLimits, Listpack};
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -150,6 +151,8 @@ pub struct Config {
     pub script_timeout_ms: u64,
     /// Whether the costly assertions run too.
     pub check_invariants: bool,
+    /// Whether `redis-version` is 7.2.
+    pub announces_7_2: bool,
     /// How long a node that stops waits for clients that it told to go elsewhere.
     pub shutdown_timeout: Duration,
     /// How long a command takes that belongs into the slow log; `None`: none does.
@@ -162,8 +165,8 @@ pub struct Config {
     pub trace_one_in: u64,
     /// How many commands the slow log keeps.
     pub slowlog_max_len: usize,
-    /// How many entries of a stream go at a time where a trimming allows that; 0: not bounded by their number.
-    pub stream_block: u64,
+    /// The settings of streams.
+    pub stream_settings: StreamSettings,
     /// Up to which sizes collections count as compact.
     pub compact_limits: CompactLimits,
     /// Whether it is counted how often keys are used: `maxmemory-policy` names an LFU policy.
@@ -303,6 +306,7 @@ impl Config {
             keyspace_events: values.owned("notify-keyspace-events"),
             busy_reply_threshold: values.number("busy-reply-threshold")?,
             script_timeout_ms: values.number("script-timeout-ms")?,
+            announces_7_2: values.named("redis-version") == "7.2",
             check_invariants: values.yes("check-invariants"),
             shutdown_timeout: Duration::from_secs(values.number("shutdown-timeout")?),
             slowlog_slower_than: u64::try_from(values.number::<i64>("slowlog-log-slower-than")?)
@@ -312,7 +316,13 @@ impl Config {
             trace_collector: values.optional("trace-collector"),
             trace_one_in: values.number("trace-one-in")?,
             slowlog_max_len: values.number("slowlog-max-len")?,
-            stream_block: values.number("stream-node-max-entries")?,
+            stream_settings: StreamSettings {
+                block: values.number("stream-node-max-entries")?,
+                window: IdempotencyWindow {
+                    seconds: values.number("stream-idmp-duration")?,
+                    size: values.number("stream-idmp-maxsize")?,
+                },
+            },
             compact_limits: compact_limits(values)?,
             counts_accesses: values.named("maxmemory-policy").ends_with("lfu"),
             latency_threshold_ms: values.number("latency-monitor-threshold")?,

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
@@ -14,11 +15,11 @@ use super::json::Json;
 use super::random::Random;
 use super::values::{arguments, from_reply, most_taken, number, strings, to_reply};
 use super::{
-    Called, OUTGROWN, Overseer, Program, REDIS_VERSION, Raised, ScriptHost, ScriptInput, bits,
-    msgpack, structs,
+    Called, OUTGROWN, Overseer, Program, Raised, ScriptHost, ScriptInput, bits, msgpack, structs,
 };
 use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::sha1::sha1_hex;
+use crate::base::version;
 use crate::resp::{Protocol, Reply};
 
 /// Bytes that an interpreter may take: more is "not enough memory" to its script.
@@ -527,8 +528,15 @@ fn native(
     native.raw_set("struct", structs::functions(lua)?)?;
     native.raw_set("bit", bits::functions(lua)?)?;
     native.raw_set("null", Value::NULL)?;
-    native.raw_set("version", REDIS_VERSION.0)?;
-    native.raw_set("version_number", REDIS_VERSION.1)?;
+    native.raw_set("version", version::redis_version())?;
+    native.raw_set("version_number", version::redis_version_number())?;
+    native.raw_set("is_7_2", version::is_7_2())?;
+    let made = Instant::now();
+    native.raw_set(
+        "clock",
+        lua.create_function(move |_, ()| Ok(made.elapsed().as_secs_f64()))?,
+    )?;
+    native.raw_set("json_array", Json::array_metatable(lua)?)?;
     let sha1 = lua.create_function(|lua, text: Value| {
         let text = lua.coerce_string(text)?;
         Ok(sha1_hex(

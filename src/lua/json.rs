@@ -24,6 +24,7 @@ struct Settings {
     keep_buffer: bool,
     encode_invalid: Invalid,
     decode_invalid: bool,
+    mark_arrays: bool,
 }
 
 /// How NaN and infinities are encoded.
@@ -44,16 +45,27 @@ const DEFAULT: Settings = Settings {
     keep_buffer: true,
     encode_invalid: Invalid::Refuse,
     decode_invalid: true,
+    mark_arrays: false,
 };
 
 /// Deepest nesting, whatever a script sets: each level takes room on the stack of the thread.
 const MAX_DEPTH: i64 = 200;
+
+/// The field of a metatable that makes a table an array even if it is empty, and the name of such a metatable in the registry.
+const ARRAY_MARK: &str = "__is_cjson_array";
 
 /// The library's settings, which are reset between scripts.
 #[derive(Clone, Default)]
 pub(super) struct Json(Rc<Cell<Option<Settings>>>);
 
 impl Json {
+    /// Creates the metatable of decoded arrays. The prelude gives it its field, and makes it read-only.
+    pub(super) fn array_metatable(lua: &Lua) -> mlua::Result<Table> {
+        let table = lua.create_table()?;
+        lua.set_named_registry_value(ARRAY_MARK, &table)?;
+        Ok(table)
+    }
+
     /// Forgets what a script has set.
     pub(super) fn reset(&self) {
         self.0.set(None);
@@ -76,6 +88,7 @@ impl Json {
         library(lua, &table, "encode", move |lua, args| {
             let [value] = exactly_one("encode", args)?;
             let mut writer = Writer {
+                array_metatable: lua.named_registry_value(ARRAY_MARK)?,
                 settings: json.settings(),
                 out: Vec::with_capacity(128),
             };
@@ -184,6 +197,13 @@ impl Json {
             Ok(vec![Value::Number(json.settings().decode_depth as f64)])
         })?;
         let json = self.clone();
+        library(lua, table, "decode_array_with_array_mt", move |_, args| {
+            if let Some(mark) = truth(args.front(), "decode_array_with_array_mt")? {
+                json.set(|settings| settings.mark_arrays = mark);
+            }
+            Ok(vec![Value::Boolean(json.settings().mark_arrays)])
+        })?;
+        let json = self.clone();
         library(lua, table, "decode_invalid_numbers", move |_, args| {
             if let Some(take) = truth(args.front(), "decode_invalid_numbers")? {
                 json.set(|settings| settings.decode_invalid = take);
@@ -247,6 +267,7 @@ fn integer(
 
 /// Encodes a value as JSON.
 struct Writer {
+    array_metatable: Table,
     settings: Settings,
     out: Vec<u8>,
 }
@@ -276,7 +297,20 @@ impl Writer {
         if depth > self.settings.encode_depth.min(MAX_DEPTH) {
             return Err(format!("Cannot serialise, excessive nesting ({depth})").into());
         }
-        match self.length(table)? {
+        // No metamethod may run here: it could encode in turn, without a bound on the depth.
+        let is_marked = match table.metatable() {
+            Some(metatable) => {
+                metatable == self.array_metatable || metatable.raw_get::<bool>(ARRAY_MARK)?
+            }
+            None => false,
+        };
+        let length = if is_marked {
+            Some(table.raw_len() as i64)
+        } else {
+            self.length(table)?
+        };
+        match length {
+            Some(0) if is_marked => self.out.extend(b"[]"),
             Some(length) if length > 0 => {
                 for at in 1..=length {
                     self.out.push(if at == 1 { b'[' } else { b',' });
@@ -600,6 +634,9 @@ impl Reader<'_> {
     fn array(&mut self) -> Result<Table, Failure> {
         self.descend()?;
         let table = self.lua.create_table()?;
+        if self.settings.mark_arrays {
+            table.set_metatable(Some(self.lua.named_registry_value(ARRAY_MARK)?))?;
+        }
         let mut token = self.token();
         if !matches!(token.1, Token::ArrayEnd) {
             for at in 1.. {

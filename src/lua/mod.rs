@@ -4,7 +4,7 @@
 //! `prelude.lua` builds what a script sees. Each thread that runs scripts has an interpreter of its own, which keeps what it
 //! has compiled; one in which a script was ended, or left something behind, is thrown away.
 //!
-//! Deliberately absent: files, the system, the clock, compiled code as input, and the debugger.
+//! Deliberately absent: files, the system, the time of day, compiled code as input, and the debugger.
 
 mod bits;
 mod engine;
@@ -26,9 +26,6 @@ pub use self::engine::{check, load, run};
 pub use self::program::{Permissions, Program};
 use crate::base::headroom::HEADROOM;
 use crate::resp::{Arguments, Reply};
-
-/// The version that scripts are told.
-pub const REDIS_VERSION: (&str, u32) = ("7.2.4", 0x0007_0204);
 
 /// Longest text that a library makes: as long as a string may be.
 const MAX_TEXT: usize = 512 * 1024 * 1024;

@@ -16,8 +16,8 @@ local inner, shown = {}, {}
 
 local function refuse() error(READONLY, 2) end
 
-local function guard(table)
-  local outer = {}
+local function guard(table, outer)
+  outer = outer or {}
   inner[outer] = table
   setmetatable(outer, { __index = table, __newindex = refuse })
   return outer
@@ -31,6 +31,7 @@ local function with(fields, library)
 end
 local function json(functions) return with({ null = native.null, _NAME = 'cjson', _VERSION = '2.1.0' }, functions) end
 local cjson = json(native.json)
+guard({ __is_cjson_array = true }, native.json_array)
 -- Another one, with settings of its own.
 function cjson.new() return json(native.new_json()) end
 local cmsgpack = with({
@@ -335,6 +336,8 @@ globals.table, globals.coroutine = guard(copy(table)), guard(coroutine)
 globals.math, globals.string = guard(math), guard(string)
 globals.cjson, globals.cmsgpack, globals.struct, globals.bit = guard(cjson), guard(cmsgpack), guard(struct), guard(bit)
 globals.redis = guard(redis)
+-- `server` is Valkey's name.
+if not native.is_7_2 then globals.os, globals.server = guard { clock = native.clock }, globals.redis end
 
 local METATABLE = guard {}
 shown[environment], shown.string = METATABLE, guard { __index = globals.string }
@@ -356,6 +359,7 @@ local function missing(_, name)
 end
 setmetatable(library_redis, { __index = missing })
 local library_globals = setmetatable({ redis = guard(library_redis) }, { __index = missing })
+if not native.is_7_2 then library_globals.server = library_globals.redis end
 
 local FLAGS = {
   ['no-writes'] = true, ['allow-oom'] = true, ['allow-stale'] = true, ['no-cluster'] = true,

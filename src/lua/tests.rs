@@ -171,14 +171,18 @@ fn nothing_that_outlives_a_script_can_be_changed() {
 #[test]
 fn there_is_no_way_out() {
     for name in [
-        "io", "os", "debug", "package", "require", "module", "dofile", "loadfile", "print",
-        "newproxy", "getfenv", "setfenv",
+        "io", "debug", "package", "require", "module", "dofile", "loadfile", "print", "newproxy",
+        "getfenv", "setfenv",
     ] {
         assert!(
             refusal(&format!("return {name}")).contains("nonexistent global variable"),
             "{name}"
         );
     }
+    assert_eq!(
+        answer("return {next(os), (next(os, 'clock'))}"),
+        Reply::array([Reply::bulk("clock")])
+    );
     assert_eq!(
         answer("return {loadstring(string.dump(function() end))}"),
         Reply::Array(vec![])

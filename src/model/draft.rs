@@ -37,6 +37,7 @@ use super::visible::Visible;
 use crate::base::id::{ActorId, Db, Region};
 use crate::base::invariant::{self, check};
 use crate::base::kind::Kind;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::context::{Context, ContextError, Sealer};
 use crate::causality::counter::{Seen, seen_by_replacing, seen_in, seen_over, share_of};
 use crate::causality::expiry::{self, Deadline};
@@ -257,9 +258,9 @@ impl<'a> Draft<'a> {
         self.context.moment.now
     }
 
-    /// How many stream entries an approximate trim removes at a time.
-    pub fn stream_block(&self) -> u64 {
-        self.row_source.stream_block()
+    /// The settings of streams.
+    pub fn stream_settings(&self) -> StreamSettings {
+        self.row_source.stream_settings()
     }
 
     /// Has `OBJECT IDLETIME` or `OBJECT FREQ` go on from what another server knew of a key.

@@ -17,6 +17,7 @@ use crate::base::budget::{Budget, NO_MEMORY};
 use crate::base::headroom::NoHeadroom;
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::context::{Context, Sealer};
 use crate::causality::expiry::Deadline;
 use crate::causality::text::Paged;
@@ -173,6 +174,11 @@ pub trait RowSource {
         Err(Fault::Store("these rows are of one region".into()))
     }
 
+    /// All keys of a database, or more than `most` of them. None if this source cannot keep others from adding one.
+    fn keys_of(&mut self, _db: Db, _most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
+        Ok(None)
+    }
+
     /// The regions that were entered or read from, in that order.
     fn entered(&self) -> &[Region] {
         &[]
@@ -183,10 +189,9 @@ pub trait RowSource {
         0
     }
 
-    /// How many stream entries an approximate trim removes at a time: Redis'
-    /// `stream-node-max-entries`.
-    fn stream_block(&self) -> u64 {
-        100
+    /// The settings of streams.
+    fn stream_settings(&self) -> StreamSettings {
+        StreamSettings::default()
     }
 
     /// Up to which sizes collections count as compact.

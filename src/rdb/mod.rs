@@ -25,6 +25,7 @@ pub use payload::DumpPayload;
 pub use reader::{SnapshotKey, SnapshotReader, SnapshotRecord, is_snapshot};
 
 use crate::base::kind::Kind;
+use crate::base::stream_settings::IdempotencyWindow;
 
 /// Why a snapshot or payload cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -153,7 +154,7 @@ pub enum Item {
         /// How many entries it has read, if that is known.
         entries_read: Option<u64>,
     },
-    /// A consumer of the last group. Entries that `XNACK` released belong to one with an empty name.
+    /// A consumer of the last group.
     Consumer {
         /// Its name.
         name: Bytes,
@@ -171,8 +172,26 @@ pub enum Item {
         /// How often it was delivered.
         deliveries: u64,
     },
-    /// Names a part of the value that redynamo has no place for.
-    Omitted(&'static str),
+    /// Stands in place of a consumer before the entries that `XNACK` has released.
+    Released,
+    /// What `XCFGSET` sets. It follows the groups, and precedes the messages.
+    Window(IdempotencyWindow),
+    /// A message of an idempotent producer. The stream may no longer hold its entry.
+    Message {
+        /// The producer.
+        producer: Bytes,
+        /// Its name for the message.
+        name: Bytes,
+        /// The entry's id.
+        id: StreamId,
+    },
+    /// The counts that follow the messages.
+    MessageTotals {
+        /// How many were ever added.
+        added: u64,
+        /// How many were recognised as repetitions.
+        duplicates: u64,
+    },
 }
 
 #[cfg(test)]

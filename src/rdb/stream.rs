@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::input::Input;
 use super::packed::{Encoding, Packed};
 use super::{Item, RdbError, StreamId};
+use crate::base::stream_settings::IdempotencyWindow;
 
 const DAMAGED: RdbError = RdbError::Damaged("stream");
 
@@ -24,6 +25,7 @@ enum Stage {
     Entries { nodes: u64 },
     Group,
     Consumers { left: u64 },
+    Producers { left: u64, messages: u64 },
     Done,
 }
 
@@ -39,6 +41,7 @@ pub(super) struct Stream {
     unclaimed: BTreeMap<StreamId, (u64, u64)>,
     /// Pending entries of the current consumer that are still to be read.
     owned: u64,
+    producer: Bytes,
 }
 
 /// A listpack of entries, whose ids and field names are relative to its head.
@@ -59,6 +62,7 @@ impl Stream {
             groups: 0,
             unclaimed: BTreeMap::new(),
             owned: 0,
+            producer: Bytes::new(),
         }
     }
 
@@ -68,10 +72,11 @@ impl Stream {
                 _ if self.owned > 0 => Some(self.pending(input)?),
                 Stage::Entries { nodes } => self.entry(input, nodes)?,
                 Stage::Group if !self.unclaimed.is_empty() => return Err(DAMAGED),
-                Stage::Group if self.groups == 0 => self.producers(input)?,
+                Stage::Group if self.groups == 0 => self.window(input)?,
                 Stage::Group => Some(self.group(input)?),
                 Stage::Consumers { left: 0 } => self.released(input)?,
                 Stage::Consumers { left } => Some(self.consumer(input, left)?),
+                Stage::Producers { left, messages } => self.message(input, left, messages)?,
                 Stage::Done => return Ok(None),
             };
             if item.is_some() {
@@ -172,11 +177,7 @@ impl Stream {
         if self.revision >= 5 {
             self.owned = input.length()?;
         }
-        Ok((self.owned > 0).then_some(Item::Consumer {
-            name: Bytes::new(),
-            seen: 0,
-            active: None,
-        }))
+        Ok((self.owned > 0).then_some(Item::Released))
     }
 
     fn pending(&mut self, input: &mut Input<impl Read>) -> Result<Item, RdbError> {
@@ -190,23 +191,52 @@ impl Stream {
         })
     }
 
-    /// Skips two settings, the ids that each idempotent producer has used, and two statistics.
-    fn producers(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
-        self.stage = Stage::Done;
+    fn window(&mut self, input: &mut Input<impl Read>) -> Result<Option<Item>, RdbError> {
         if self.revision < 4 {
+            self.stage = Stage::Done;
             return Ok(None);
         }
-        input.skip_lengths(2)?;
-        let producers = input.length()?;
-        for _ in 0..producers {
-            input.skip_string()?;
-            for _ in 0..input.length()? {
-                input.skip_string()?;
-                read_id(input)?;
-            }
+        let (seconds, size) = (input.length()?, input.length()?);
+        if !IdempotencyWindow::SECONDS.contains(&seconds)
+            || !IdempotencyWindow::SIZES.contains(&size)
+        {
+            return Err(DAMAGED);
         }
-        input.skip_lengths(2)?;
-        Ok((producers > 0).then_some(Item::Omitted("the ids of a stream's idempotent producers")))
+        self.stage = Stage::Producers {
+            left: input.length()?,
+            messages: 0,
+        };
+        Ok(Some(Item::Window(IdempotencyWindow { seconds, size })))
+    }
+
+    /// Reads on, with so many producers `left` after the current one, and so many `messages` of that one.
+    fn message(
+        &mut self,
+        input: &mut Input<impl Read>,
+        left: u64,
+        messages: u64,
+    ) -> Result<Option<Item>, RdbError> {
+        if let Some(messages) = messages.checked_sub(1) {
+            self.stage = Stage::Producers { left, messages };
+            Ok(Some(Item::Message {
+                producer: self.producer.clone(),
+                name: input.string()?,
+                id: read_id(input)?,
+            }))
+        } else if let Some(left) = left.checked_sub(1) {
+            self.producer = input.string()?;
+            self.stage = Stage::Producers {
+                left,
+                messages: input.length()?,
+            };
+            Ok(None)
+        } else {
+            self.stage = Stage::Done;
+            Ok(Some(Item::MessageTotals {
+                added: input.length()?,
+                duplicates: input.length()?,
+            }))
+        }
     }
 }
 

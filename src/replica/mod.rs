@@ -53,6 +53,7 @@ use smallvec::SmallVec;
 
 use crate::base::id::{ActorId, NodeId, Region};
 use crate::base::invariant;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Known, Moment, RowAnswer, RowChange, Stamp};
 use crate::model::compact::CompactLimits;
@@ -288,14 +289,14 @@ impl Replica {
         region::row_hash(self.hash_seed, row, cell)
     }
 
-    /// Sets how many stream entries an approximate trim removes at a time.
-    pub fn set_stream_block(&self, entries: u64) {
-        self.row_cache.set_stream_block(entries);
+    /// Changes the settings of streams.
+    pub fn set_stream_settings(&self, settings: StreamSettings) {
+        self.row_cache.set_stream_settings(settings);
     }
 
-    /// See [`Replica::set_stream_block`].
-    pub fn stream_block(&self) -> u64 {
-        self.row_cache.stream_block()
+    /// See [`Replica::set_stream_settings`].
+    pub fn stream_settings(&self) -> StreamSettings {
+        self.row_cache.stream_settings()
     }
 
     /// See [`Replica::set_compact_limits`].

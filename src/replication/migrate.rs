@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::scripts::transaction::fingerprint;
 use super::{Coordinator, Finished, Task};
-use crate::commands::dump::{PAYLOAD_VERSION, encode_key};
+use crate::commands::dump::encode_whole;
 use crate::commands::events::Classes;
 use crate::commands::{Answer, Call};
 use crate::model::{Draft, View};
@@ -78,7 +78,7 @@ impl Coordinator {
 pub(super) fn dump(call: &Call, view: &mut View) -> Answer {
     let key = call.arg(1);
     let now = view.now();
-    let Some(encoded) = encode_key(view, key, PAYLOAD_VERSION)? else {
+    let Some(encoded) = encode_whole(view, key)? else {
         return Ok(Reply::Nil);
     };
     let ttl_ms = encoded

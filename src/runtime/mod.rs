@@ -125,6 +125,9 @@ pub fn run(settings: Arc<Settings>, importer: LoadFile) -> Result<(), StartError
         .iter()
         .for_each(|doubt| tracing::warn!("{doubt}"));
     assertions::set_up(&config);
+    if config.announces_7_2 {
+        crate::base::version::announce_7_2();
+    }
     lower_maxclients(&settings);
     // Shared, so that a signal during the first attempt ends the second.
     let stop = Arc::new(Notify::new());

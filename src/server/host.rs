@@ -385,7 +385,7 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .running
         .set_timeout(config.script_timeout_ms);
     node.replica().access_stats().count(config.counts_accesses);
-    node.replica().set_stream_block(config.stream_block);
+    node.replica().set_stream_settings(config.stream_settings);
     node.replica().set_compact_limits(config.compact_limits);
     node.coordinator
         .notified

@@ -168,7 +168,7 @@ def text_answers(client):
     equal(client.mget(["plain", "nothing"]), ["text", None])
     info = client.info()
     equal((info["redis_mode"], info["role"], info["loading"]), ("standalone", "master", 0))
-    assert str(info["redis_version"]).startswith("7.2."), info["redis_version"]
+    assert str(info["redis_version"]).startswith("8.8."), info["redis_version"]
     assert "uptime_in_seconds" in client.info("server")
     equal(client.config_get("maxmemory-policy"), {"maxmemory-policy": "noeviction"})
     equal(set(client.config_get("proto-max-bulk-*")), {"proto-max-bulk-len"})

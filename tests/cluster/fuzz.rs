@@ -65,6 +65,7 @@ const SELDOM: &[&str] = &[
     "FLUSHALL",
     "FLUSHDB",
     "SAVE",
+    "SWAPDB",
 ];
 
 /// Requests between two looks at whether all were answered.

@@ -7,4 +7,5 @@ mod at_start;
 mod data;
 mod files;
 mod live;
+mod newer;
 mod rig;

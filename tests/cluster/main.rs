@@ -59,6 +59,7 @@ mod spanning;
 mod startup;
 mod states;
 mod streams;
+mod swap;
 mod tls;
 mod transactions;
 mod unix_socket;

@@ -166,3 +166,25 @@ fn who_waits_for_entries_can_be_woken_without_any() {
 }
 
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
+
+#[test]
+fn a_waiting_consumer_claims_an_entry_when_it_is_released_or_has_become_idle() {
+    let cluster = Cluster::of(2, &[]);
+    let [mut first, mut second] = [0, 1].map(|at| cluster.nodes[at].wire());
+    let deliveries = |reply: Value| reply.items()[0].items()[1].items()[0].items()[3].int();
+    first.say("XADD s 1 f v");
+    first.say("XGROUP CREATE s g 0");
+    first.say("XREADGROUP GROUP g a STREAMS s >");
+    begin(
+        &mut second,
+        "XREADGROUP GROUP g b BLOCK 0 CLAIM 9999999 STREAMS s >",
+    );
+    until_waiting(&mut cluster.nodes[1].wire(), 1);
+    first.say("XNACK s g FAIL IDS 1 1");
+    assert_eq!(deliveries(second.read().unwrap()), 1);
+    // Longer than the turns that the changes above may still give.
+    assert_eq!(
+        deliveries(first.say("XREADGROUP GROUP g a BLOCK 0 CLAIM 1200 STREAMS s >")),
+        2
+    );
+}

@@ -25,7 +25,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("RANDOMKEY", "is random"),
     ("FLUSHDB", "leaves nothing to compare"),
     ("FLUSHALL", "leaves nothing to compare"),
-    ("SWAPDB", "is refused, as docs/differences.md says"),
+    ("SWAPDB", "goes where nobody looks"),
     ("MOVE", "goes where nobody looks"),
     ("WAIT", "is about replicas"),
     ("WAITAOF", "is about replicas"),
@@ -401,7 +401,8 @@ fn pruned(arguments: Vec<Argument>, options: &[&str], are_choices: bool) -> Vec<
         let is_choice = it.kind == ArgumentKind::OneOf;
         it.arguments = pruned(it.arguments, options, is_choice);
         let is_named = it.token.is_some_and(|token| options.contains(&token));
-        let is_option = are_choices || it.kind == ArgumentKind::PureToken;
+        let is_option =
+            are_choices || it.kind == ArgumentKind::PureToken || it.token == Some("CLAIM");
         let goes = (is_named && is_option) || (is_choice && it.arguments.is_empty());
         (!goes).then_some(it)
     };

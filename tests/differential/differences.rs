@@ -120,11 +120,6 @@ const DIFFERENCES: &[Difference] = &[
         why: CURSOR,
     },
     Difference {
-        line: "SWAPDB 0 1",
-        ours: "-ERR SWAPDB is not supported",
-        why: "two databases cannot change places at once on every replica",
-    },
-    Difference {
         line: "WAIT 0 9223372036854775807",
         ours: "-ERR timeout is out of range\r\n",
         why: "Redis 7.2 refuses a timeout that overflows its clock, 7.0 does not",

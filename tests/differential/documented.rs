@@ -98,6 +98,7 @@ const OTHERWISE: &[(&str, &str, &str)] = &[
     ("hscan", "arguments", OPTIONS),
     ("set", "arguments", OPTIONS),
     ("xadd", "arguments", OPTIONS),
+    ("xreadgroup", "arguments", OPTIONS),
     ("xtrim", "arguments", OPTIONS),
     ("zinter", "arguments", OPTIONS),
     ("zinterstore", "arguments", OPTIONS),

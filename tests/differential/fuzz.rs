@@ -18,7 +18,7 @@ use redynamo::resp::Protocol;
 use super::calls::{Caller, makes_consumers};
 use super::differences;
 use super::random::{agree, stores_ties};
-use super::servers::Server;
+use super::servers::{AS_7_2, Server};
 use super::wire::{Connection, Frame};
 
 /// How many calls are made unless `REDYNAMO_FUZZ` says otherwise, and how many belong together.
@@ -133,7 +133,7 @@ impl Failure {
 #[ignore = "needs redis-server"]
 fn whatever_the_tables_allow_is_answered_as_redis_does() {
     let redis = Server::redis();
-    let ours = Server::ours();
+    let ours = Server::ours_with(AS_7_2);
     let mut asked = redis.connect(Protocol::Resp2);
     let caller = Caller::new(|name| {
         let known = asked

@@ -17,6 +17,7 @@ mod fuzz;
 #[allow(dead_code)]
 mod harness;
 mod newer;
+mod newer_play;
 #[path = "../common/ports.rs"]
 mod ports;
 #[path = "../common/program.rs"]
@@ -37,7 +38,7 @@ use redynamo::commands::transactions::Multi;
 use redynamo::resp::{Protocol, Reply, encode};
 
 use script::{Compared, Line, Script};
-use servers::Server;
+use servers::{AS_7_2, Server};
 use wire::{Connection, Frame};
 
 /// A server, or a substitute for one, that answers a script.
@@ -63,6 +64,7 @@ struct InMemory {
 
 impl InMemory {
     fn new(protocol: Protocol) -> InMemory {
+        redynamo::base::version::announce_7_2();
         let mut replica = TestReplica::new(1);
         replica.session.protocol = protocol;
         InMemory {
@@ -122,7 +124,7 @@ fn commands_in_memory_answer_every_script_as_redis_does() {
 #[ignore = "needs redis-server"]
 fn the_program_answers_every_script_as_redis_does() {
     let redis = Server::redis();
-    let ours = Server::ours();
+    let ours = Server::ours_with(AS_7_2);
     compare(&redis, true, |protocol| Box::new(ours.connect(protocol)));
 }
 

@@ -6,19 +6,41 @@
 use std::fs;
 
 use redynamo::commands::core::spec::Spec;
-use redynamo::resp::Protocol;
+use redynamo::commands::resolve;
+use redynamo::resp::{Protocol, Reply};
 
 use super::script::words;
-use super::servers::Server;
+use super::servers::{AS_7_2, Server};
 
 /// The options that Redis 7.2 does not have.
 pub const OPTIONS: &[&str] = &[
-    "ACKED", "ANDOR", "COUNT", "DELREF", "DIFF", "DIFF1", "IFDEQ", "IFDNE", "IFEQ", "IFNE",
-    "KEEPREF", "NOSCORES", "NOVALUES", "ONE",
+    "ACKED",
+    "ANDOR",
+    "BYPOLYGON",
+    "CLAIM",
+    "COUNT",
+    "DELREF",
+    "DIFF",
+    "DIFF1",
+    "IDMP",
+    "IDMPAUTO",
+    "IFDEQ",
+    "IFDNE",
+    "IFEQ",
+    "IFNE",
+    "KEEPREF",
+    "NOSCORES",
+    "NOVALUES",
+    "ONE",
 ];
 
 /// Each file, and the variable that names the server whose replies it holds.
-const FILES: [(&str, &str); 4] = [
+const FILES: &[(&str, &str)] = &[
+    ("fields", "REDIS_8"),
+    ("producers", "REDIS_8"),
+    ("released", "REDIS_8"),
+    ("scripts", "REDIS_8"),
+    ("swap", "REDIS_8"),
     ("string", "REDIS_8"),
     ("streams", "REDIS_8"),
     ("options", "REDIS_8"),
@@ -77,15 +99,54 @@ fn a_node_and_a_cluster_give_the_recorded_replies() {
     }
 }
 
+#[test]
+fn the_announced_version_is_the_same_everywhere_and_can_be_the_former_one() {
+    for (settings, version, fields) in [(&[][..], "8.8.0", "*32"), (AS_7_2, "7.2.4", "*20")] {
+        let node = Server::ours_with(settings);
+        let mut connection = node.connect(Protocol::Resp2);
+        let mut ask = |line| connection.call(&words(line)).escape_ascii().to_string();
+        for line in [
+            "INFO server",
+            "HELLO",
+            "LOLWUT",
+            "EVAL 'return redis.REDIS_VERSION' 0",
+        ] {
+            assert!(ask(line).contains(version), "{line}");
+        }
+        ask("XADD s IDMP producer name * f v");
+        assert!(ask("XINFO STREAM s").starts_with(fields));
+    }
+}
+
+#[test]
+fn the_families_that_are_left_out_are_refused_by_name() {
+    for (line, ending) in [
+        ("ft.search index *", "not support search"),
+        ("TS.ADD k * 1", "not support time series"),
+        ("VADD k", "not support vector sets"),
+        ("ARNEXT k", "not support arrays"),
+        ("FT k", "beginning with: 'k' "),
+    ] {
+        let reply = resolve(&words(line))
+            .map(drop)
+            .map_err(|error| error.into_reply());
+        assert!(
+            matches!(&reply, Err(Reply::Error(it)) if it.starts_with(b"ERR unknown command") && it.ends_with(ending.as_bytes())),
+            "{reply:?}"
+        );
+    }
+}
+
 mod long {
     use super::*;
     use crate::calls::Caller;
     use crate::fuzz::compare;
 
     /// Commands with something new, beside those that prepare and show their keys.
-    const FAMILIES: [&str; 3] = [
+    const FAMILIES: [&str; 4] = [
+        "HSET HGETALL HEXPIRE HPEXPIRE HEXPIREAT HPEXPIREAT HPERSIST HGETDEL HGETEX HSETEX",
         "SET GET DELEX DIGEST MSETEX INCREX INCR APPEND PTTL",
-        "XADD XTRIM XDELEX XACKDEL XGROUP|CREATE XREADGROUP XACK XRANGE XLEN XPENDING",
+        "XADD XTRIM XDELEX XACKDEL XGROUP|CREATE XREADGROUP XACK XRANGE XLEN XPENDING XNACK XCFGSET XREAD",
         "SETBIT BITOP BITFIELD_RO HSET HSCAN ZADD ZUNION ZINTER ZUNIONSTORE ZINTERSTORE",
     ];
 

@@ -7,7 +7,7 @@ use redynamo::commands::core::spec::Handler;
 use redynamo::commands::resolve;
 use redynamo::resp::Protocol;
 
-use super::servers::Server;
+use super::servers::{AS_7_2, Server};
 use super::{Frame, InMemory, Speaker, script, wire};
 
 /// How many seeds are played unless `REDYNAMO_SEEDS` says otherwise, and how many commands each.
@@ -315,7 +315,7 @@ fn random_commands_in_memory_are_answered_as_redis_does() {
 #[ignore = "needs redis-server"]
 fn random_commands_are_answered_by_the_program_as_redis_does() {
     let redis = Server::redis();
-    let ours = Server::ours();
+    let ours = Server::ours_with(AS_7_2);
     for seed in 0..seeds() {
         let protocol = if seed % 2 == 0 {
             Protocol::Resp2
@@ -333,7 +333,7 @@ fn random_commands_are_answered_by_the_program_as_redis_does() {
 #[test]
 #[ignore = "needs redis-server"]
 fn random_commands_are_answered_by_a_cluster_as_redis_does() {
-    let (redis, ours) = (Server::redis(), Server::our_cluster());
+    let (redis, ours) = (Server::redis(), Server::our_cluster_with(AS_7_2));
     for seed in 0..seeds() {
         let protocol = [Protocol::Resp2, Protocol::Resp3][seed as usize % 2];
         play(
@@ -347,7 +347,7 @@ fn random_commands_are_answered_by_a_cluster_as_redis_does() {
 #[test]
 #[ignore = "needs redis-server"]
 fn random_transactions_are_answered_by_the_program_as_redis_does() {
-    let servers = [Server::redis(), Server::ours()];
+    let servers = [Server::redis(), Server::ours_with(AS_7_2)];
     for seed in 0..seeds() {
         let protocol = [Protocol::Resp2, Protocol::Resp3][seed as usize % 2];
         let mut both = servers.each_ref().map(|server| server.connect(protocol));
@@ -443,6 +443,7 @@ pub fn agree(args: &[Bytes], redis: Option<&[u8]>, ours: Option<&[u8]>) -> bool 
         Ok("XPENDING" | "STREAM") => {
             Frame::parse(redis).shape() == Frame::parse(ours).without(b"active-time").shape()
         }
+        Ok("XREADGROUP") => Frame::parse(redis).timeless() == Frame::parse(ours).timeless(),
         Ok("SRANDMEMBER" | "HRANDFIELD" | "ZRANDMEMBER") => {
             Frame::parse(redis).shape() == Frame::parse(ours).shape()
         }

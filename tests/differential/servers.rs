@@ -12,6 +12,9 @@ use super::ports::free_ports;
 use super::program::program;
 use super::wire::Connection;
 
+/// The settings for comparing `XINFO` and what scripts see with Redis 7.
+pub const AS_7_2: &[&str] = &["--redis-version", "7.2"];
+
 /// A server that answers.
 pub struct Server {
     process: Child,
@@ -82,17 +85,32 @@ impl Server {
 
     /// A cluster of two nodes, each of which coordinates half of the keys.
     pub fn our_cluster() -> [Server; 2] {
+        Server::our_cluster_with(&[])
+    }
+
+    /// Starts such a cluster with additional settings.
+    pub fn our_cluster_with(words: &[&str]) -> [Server; 2] {
         let peer_port = free_port();
         let first = Server::ours_at(
             peer_port,
-            &["--node-name", "first", "--spread-coordinators", "yes"],
+            &[
+                &["--node-name", "first", "--spread-coordinators", "yes"],
+                words,
+            ]
+            .concat(),
         );
-        let second = Server::ours_with(&[
-            "--node-name",
-            "second",
-            "--join",
-            &format!("127.0.0.1:{peer_port}"),
-        ]);
+        let second = Server::ours_with(
+            &[
+                &[
+                    "--node-name",
+                    "second",
+                    "--join",
+                    &format!("127.0.0.1:{peer_port}"),
+                ],
+                words,
+            ]
+            .concat(),
+        );
         for server in [&first, &second] {
             let wait = program()
                 .args(["wait", "--port", &server.port.to_string()])

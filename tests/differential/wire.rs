@@ -206,6 +206,31 @@ impl Frame {
         )
     }
 
+    /// A reply about a stream, in which idle times are only short or long, and all present times are equal.
+    pub fn timeless(&self) -> Frame {
+        const PRESENT: std::ops::Range<u64> = 1_000_000_000_000..4_000_000_000_000;
+        let number = |it: &Frame| match it {
+            Frame::Leaf(leaf) if leaf.starts_with(b":") => it.text().parse::<u64>().ok(),
+            _ => None,
+        };
+        let Frame::Many(mark, items) = self else {
+            let is_present = number(self).is_some_and(|it| PRESENT.contains(&it));
+            return if is_present {
+                Frame::Leaf("now".into())
+            } else {
+                self.clone()
+            };
+        };
+        let mut items: Vec<_> = items.iter().map(Frame::timeless).collect();
+        if let [id, _, idle, _] = &mut items[..]
+            && number(id).is_none()
+            && number(idle).is_some()
+        {
+            *idle = Frame::Leaf("short".into());
+        }
+        Frame::Many(*mark, items)
+    }
+
     /// How many elements there are.
     pub fn lengths(&self) -> Option<usize> {
         match self {

@@ -125,7 +125,7 @@ def real_server(binary, directory):
 
 
 def node(binary, directory):
-    started = nodes.single(binary, directory, RESULTS / "node.log")
+    started = nodes.single(binary, directory, RESULTS / "node.log", "--redis-version", "7.2")
     return started.port, started.kill
 
 
@@ -159,7 +159,7 @@ def run_starting(redis, unit, binary, log=None):
         preloads = unit in LOADING and log is not None
         preload = f'{shlex.quote(str(HERE / "preload.py"))} {program} "$1"\n' if preloads else ""
         # The suite waits for this line of a Redis.
-        defaults = f"export REDYNAMO_DEFAULTS={shlex.quote(nodes.DEFAULTS)}\n"
+        defaults = f"export REDYNAMO_DEFAULTS={shlex.quote(nodes.DEFAULTS)} REDYNAMO_REDIS_VERSION=7.2\n"
         server.write_text(f'#!/bin/sh\n{defaults}{preload}echo " PID: $$ Server initialized"\nexec {program} "$@" --pidfile ""\n')
         server.chmod(0o755)
         command = ["tclsh", "tests/test_helper.tcl", "--single", unit, "--durable", "--clients", "1"]

@@ -50,6 +50,7 @@ mod sloppy_steps;
 mod slow;
 mod streams;
 mod succession;
+mod swap;
 mod takeover;
 mod terms;
 mod traffic;

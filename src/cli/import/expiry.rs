@@ -117,11 +117,16 @@ impl Copier<'_> {
                 )
             }
             (b"HSETEX", [_, rest @ ..]) => {
-                let options = rest
+                // Options may stand before or after the fields.
+                let start = rest
+                    .iter()
+                    .position(|word| word.eq_ignore_ascii_case(b"FIELDS"))?;
+                let count = usize::try_from(parse_i64(rest.get(start + 1)?)?).ok()?;
+                let fields = start..start + 2 + 2 * count.min(rest.len());
+                let (nth, (at, _)) = rest
                     .windows(2)
-                    .take_while(|pair| !pair[0].eq_ignore_ascii_case(b"FIELDS"));
-                let (nth, (at, _)) = options
                     .enumerate()
+                    .filter(|(nth, _)| !fields.contains(nth))
                     .find_map(|(nth, pair)| Some((nth, absolute(&pair[0], &pair[1])?)))?;
                 let option = args!["PXAT", self.deadline(at)];
                 (

@@ -15,6 +15,7 @@ use super::error::{RESHARDED, Result};
 use super::expiry::Effect;
 use super::footprint::Footprint;
 use super::job::now;
+use super::logged_streams::as_client_commands;
 use super::ownership::KeyClaim;
 use super::source::Primary;
 use super::state::{NEVER, Name, Note, Phase, Table};
@@ -35,23 +36,6 @@ pub fn read_batch(
         batch.push((commands.read()?, commands.offset));
     }
     Ok(batch)
-}
-
-/// Redis logs a trim with `~` as the exact one that it came to, and leaves its `LIMIT` in place. Its loader and its replicas
-/// ignore that limit; from a client it is an error.
-fn without_logged_limit(mut command: Args) -> Args {
-    let mut at = 2;
-    while let Some(option) = command.get(at) {
-        let next = command.get(at + 1).map(|word| &word[..]);
-        match (&option.to_ascii_uppercase()[..], next) {
-            (b"NOMKSTREAM" | b"KEEPREF" | b"DELREF" | b"ACKED", _) => at += 1,
-            (b"MAXLEN" | b"MINID", Some(b"=")) => at += 3,
-            (b"LIMIT", Some(_)) => drop(command.drain(at..at + 2)),
-            // The id, after which these words are fields, or a bound that Redis did not rewrite.
-            _ => break,
-        }
-    }
-    command
 }
 
 impl Copier<'_> {
@@ -139,7 +123,9 @@ impl Replay<'_, '_, '_> {
             (b"RESTORE" | b"RESTORE-ASKING", [key, ttl, dump, options @ ..]) => {
                 self.restore(key, ttl, dump, options)?
             }
-            (b"XADD" | b"XTRIM", _) => self.change(without_logged_limit(command))?,
+            (b"XADD" | b"XTRIM", _) => as_client_commands(command)
+                .into_iter()
+                .try_for_each(|command| self.change(command))?,
             _ => self.change(command)?,
         }
         self.copier.at.changes += 1;

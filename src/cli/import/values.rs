@@ -16,6 +16,7 @@ use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::base::num::format_f64;
+use crate::base::stream_settings::IdempotencyWindow;
 use crate::model::RowKey;
 use crate::rdb::{self, DumpPayload, Item, StreamId, Type};
 
@@ -39,13 +40,13 @@ pub struct IncomingValue<'a> {
     pub items: &'a mut dyn FnMut() -> Result<Option<Item>>,
 }
 
-/// Reads a value to its end, and returns the sorted ids that are pending in any group.
+/// Reads a value to its end, and returns the sorted ids that are pending in any group, or known of a producer.
 pub fn pending_ids(
     mut next: impl FnMut() -> Result<Option<Item>, rdb::RdbError>,
 ) -> Result<Vec<StreamId>, rdb::RdbError> {
     let mut ids = Vec::new();
     while let Some(item) = next()? {
-        if let Item::Pending { id, .. } = item {
+        if let Item::Pending { id, .. } | Item::Message { id, .. } = item {
             ids.push(id);
         }
     }
@@ -232,8 +233,8 @@ impl Copier<'_> {
 
 /// Turns the items of one collection into commands.
 ///
-/// `XCLAIM` makes only existing entries pending. So an entry that is pending but deleted is added as a placeholder and
-/// removed at the end.
+/// `XCLAIM`, `XNACK` and `XIDMPRECORD` take only existing entries. So a deleted entry that they need is added as a placeholder
+/// and removed at the end.
 struct Writer<'a, 'job> {
     copier: &'a mut Copier<'job>,
     name: &'a Name,
@@ -249,7 +250,7 @@ struct Writer<'a, 'job> {
     placeholders: u64,
     has_entries: bool,
     group: Bytes,
-    consumer: Bytes,
+    consumer: Option<Bytes>,
     /// Commands that follow all items.
     closing: Vec<Args>,
 }
@@ -275,7 +276,7 @@ impl<'a, 'job> Writer<'a, 'job> {
             placeholders: 0,
             has_entries: false,
             group: Bytes::new(),
-            consumer: Bytes::new(),
+            consumer: None,
             closing: Vec::new(),
         }
     }
@@ -375,7 +376,7 @@ impl<'a, 'job> Writer<'a, 'job> {
                 ])
             }
             Item::Consumer { name, .. } => {
-                self.consumer = name.clone();
+                self.consumer = Some(name.clone());
                 self.push(args![
                     "XGROUP",
                     "CREATECONSUMER",
@@ -389,11 +390,22 @@ impl<'a, 'job> Writer<'a, 'job> {
                 delivered,
                 deliveries,
             } => {
+                let Some(consumer) = self.consumer.clone() else {
+                    let release = args!["XNACK", self.key(), self.group.clone(), "FAIL", "FORCE"];
+                    let which = args![
+                        "RETRYCOUNT",
+                        deliveries.to_string(),
+                        "IDS",
+                        "1",
+                        id.to_string()
+                    ];
+                    return self.push([release, which].concat());
+                };
                 let claim = args![
                     "XCLAIM",
                     self.key(),
                     self.group.clone(),
-                    self.consumer.clone(),
+                    consumer,
                     "0",
                     id.to_string()
                 ];
@@ -407,7 +419,26 @@ impl<'a, 'job> Writer<'a, 'job> {
                 ];
                 self.push([claim, how].concat())
             }
-            Item::Omitted(what) => self.copier.omit(what, self.name),
+            Item::Released => {
+                self.consumer = None;
+                Ok(())
+            }
+            Item::Window(window) if window != IdempotencyWindow::default() => self.push(args![
+                "XCFGSET",
+                self.key(),
+                "IDMP-DURATION",
+                window.seconds.to_string(),
+                "IDMP-MAXSIZE",
+                window.size.to_string()
+            ]),
+            Item::Message { producer, name, id } => self.push(args![
+                "XIDMPRECORD",
+                self.key(),
+                producer,
+                name,
+                id.to_string()
+            ]),
+            Item::Window(_) | Item::MessageTotals { .. } => Ok(()),
         }
     }
 

@@ -446,6 +446,20 @@ pub(super) const CASES: &[Case] = &[
     ),
     (
         DELIVERED,
+        "XACK s g 1-0",
+        "XNACK s g FAIL IDS 1 1-0",
+        "XPENDING s g - + 9",
+        "1-0  -1 1",
+    ),
+    (
+        DELIVERED,
+        "XADD s IDMP p 1 * f v",
+        "XADD s IDMP p 2 * f v",
+        "XADD s IDMP p 2 * f v",
+        "1000000-0",
+    ),
+    (
+        DELIVERED,
         "XGROUP DESTROY s g",
         "XGROUP CREATE s h 0",
         "XINFO GROUPS s",

@@ -149,6 +149,11 @@ pub fn unknown_command(args: &[Bytes]) -> CommandError {
         .first()
         .map(|name| quoted(name, MAX_SHOWN))
         .unwrap_or_default();
+    // Clients that probe for a module look for the usual beginning.
+    if let Some(family) = super::left_out::family_of(&name) {
+        return format!("ERR unknown command '{name}', since redynamo does not support {family}")
+            .into();
+    }
     format!("ERR unknown command '{name}', with args beginning with: {shown}").into()
 }
 

@@ -12,8 +12,10 @@ pub enum Mark {
     /// It rewrites members that exist, so that a concurrent removal spares them. Clients see
     /// no change in that.
     MayAddNothing,
-    /// Unless it removes entries, it writes only a stream's metadata and groups, which `WATCH` ignores.
+    /// Unless it adds or removes entries, it writes only a stream's metadata and groups, which `WATCH` ignores.
     Bookkeeping,
+    /// It runs over a draft, and uses all keys of the databases that it names.
+    UsesAllKeys,
     /// A context from the client says which versions it replaces.
     NamesContext,
     /// A subscribed RESP2 client may call it, although it is not about subscriptions.
@@ -58,7 +60,7 @@ pub enum InMulti {
 pub enum InScript {
     /// Its handler runs.
     Runs,
-    /// Its handler runs, but the option `BLOCK` is refused.
+    /// Its handler runs, but a node that announces Redis 7.2 refuses the option `BLOCK`.
     RefusesBlock,
     /// It gives this reply instead of waiting for replicas.
     DoesNotWait(fn() -> Reply),

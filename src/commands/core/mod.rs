@@ -10,6 +10,7 @@ pub mod handling;
 pub mod host;
 pub mod key_search;
 pub mod known_error;
+mod left_out;
 pub mod notify;
 pub mod operator;
 pub mod outcome;

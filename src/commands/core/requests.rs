@@ -107,6 +107,8 @@ pub enum AboutScripts {
     Load(Bytes),
     /// Are these known? Answers 1 or 0 for each.
     Exist(Vec<Bytes>),
+    /// Answers the text that has this SHA-1.
+    Show(Bytes),
     /// Forget all.
     Flush,
     /// End what runs too long.

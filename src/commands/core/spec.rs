@@ -219,6 +219,8 @@ pub enum ClusterCall {
     RandomKey,
     /// Deletes all keys of this database, or of all of them.
     Flush(Option<Db>),
+    /// Exchanges the keys of two databases, the lower one first.
+    Swap([Db; 2]),
     /// Copies `source` to another name, possibly in another database. Replies 1, or 0 if the source
     /// is absent or the destination may not be replaced.
     CopyTo {

@@ -280,7 +280,7 @@ impl Builder<'_> {
 }
 
 /// Names of values that are integers.
-const INTEGERS: [&str; 45] = [
+const INTEGERS: &[&str] = &[
     "integer",
     "maxage",
     "numids",
@@ -289,6 +289,7 @@ const INTEGERS: [&str; 45] = [
     "entries-added",
     "entries-read",
     "ms",
+    "num-vertices",
     "numkeys",
     "limit",
     "numfields",

@@ -27,6 +27,8 @@ pub struct Waits {
     /// The type that a key must hold to wake the client; `None` if any change wakes it, including
     /// deletion.
     pub kind: Option<Kind>,
+    /// After how long to try again although no key has changed, if time alone can give the command data.
+    pub retry_after: fn(&Call) -> Option<Duration>,
     /// Builds the command to retry for the one key that became ready.
     pub alone: fn(&Call, usize) -> Arguments,
 }

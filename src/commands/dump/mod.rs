@@ -13,12 +13,9 @@ use super::core::errors::Answer;
 use super::core::handling::Secrets;
 use super::core::notify::Events;
 use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
-use crate::model::View;
+use crate::model::{Fault, View};
 use crate::rdb::write::RdbVersion;
 use crate::resp::Reply;
-
-/// Payloads leave nothing out.
-pub const PAYLOAD_VERSION: Option<RdbVersion> = Some(RdbVersion::Redis74);
 
 const BY_SIZE: &str = "O(N), N the size of the value";
 const DANGEROUS: &[&str] = &["keyspace", "dangerous"];
@@ -86,8 +83,18 @@ pub(super) const MIGRATE: Spec = Spec::new(
 .categories(DANGEROUS)
 .secrets(Secrets::Found(migrate::secrets));
 
+/// Encodes a key for a payload, which leaves nothing out.
+pub fn encode_whole(view: &mut View, key: &[u8]) -> Result<Option<Encoded>, Fault> {
+    let version = if super::stream::needs_redis_8(view, key)? {
+        RdbVersion::Redis88
+    } else {
+        RdbVersion::Redis74
+    };
+    encode_key(view, key, Some(version))
+}
+
 fn dump(call: &Call, view: &mut View) -> Answer {
-    let encoded = encode_key(view, call.arg(1), PAYLOAD_VERSION)?;
+    let encoded = encode_whole(view, call.arg(1))?;
     Ok(Reply::bulk_or_nil(
         encoded.map(|encoded| encoded.value.payload()),
     ))

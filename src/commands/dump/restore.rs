@@ -143,6 +143,7 @@ fn bounded_items(
                 group + consumer
             }
             Item::Pending { .. } => group + consumer,
+            Item::Message { producer, name, .. } => 2 * (producer.len() + name.len()),
             _ => 0,
         };
         room = room

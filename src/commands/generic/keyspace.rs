@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{CommandError, SYNTAX};
-use crate::commands::core::session::{ClientMode, Session};
+use crate::commands::core::session::Session;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::elements::unknown_scan_option;
 
@@ -22,15 +22,6 @@ pub(super) fn ranged(arg: &Bytes, least: i64, most: i64) -> Result<i64, CommandE
     }
     // The second "be" is missing in Redis too.
     Err(format!("ERR value is out of range, value must between {least} and {most}").into())
-}
-
-pub(super) fn swapdb(_: &Call, session: &Session) -> Asked {
-    if session.mode == ClientMode::Cluster {
-        return Err("ERR SWAPDB is not allowed in cluster mode".into());
-    }
-    Err("ERR SWAPDB is not supported: each database has a clock of its own on every replica, so two cannot change \
-         places at once everywhere. Use MOVE or COPY with DB for keys, or SELECT another database"
-        .into())
 }
 
 pub(super) fn randomkey(_: &Call, _: &Session) -> Asked {

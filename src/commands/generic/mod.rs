@@ -5,11 +5,12 @@ mod expire;
 mod keyspace;
 pub(super) mod object;
 pub mod sort;
+pub mod swap;
 
 use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, NO_SUCH_KEY};
-use super::core::handling::InScript;
+use super::core::handling::{InScript, Mark};
 use super::core::notify::Events;
 use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, Reach, Spec};
 use super::dump;
@@ -155,9 +156,12 @@ pub const TABLE: &[Spec] = &[
     dump::RESTORE,
     dump::RESTORE_ASKING,
     dump::MIGRATE,
-    server("SWAPDB", "index1 index2", keyspace::swapdb)
+    server("SWAPDB", "index1 index2", swap::parse)
+        .in_draft(swap::swapdb)
+        .events(Events::Inner)
+        .mark(Mark::UsesAllKeys)
         .reach(Reach::DatabasesFrom(1))
-        .doc("Refused: each database has a clock of its own on every replica.", "4.0.0", "O(1)")
+        .doc("Exchanges the keys of two databases.", "4.0.0", "O(N), N the number of keys and elements in both")
         .arity(3)
         .flags(Flags::WRITE.and(FAST))
         .categories(&["keyspace", "dangerous"]),

@@ -21,7 +21,7 @@ const EARTH: f64 = 6_372_797.560_856;
 const HALF_WAY: f64 = 20_037_726.37;
 
 /// One degree, in radians.
-const DEGREE: f64 = PI / 180.0;
+pub(super) const DEGREE: f64 = PI / 180.0;
 
 /// A place, in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -203,6 +203,8 @@ pub enum SearchShape {
     Circle(f64),
     /// So wide and so high.
     Rectangle(f64, f64),
+    /// The bounding box of a polygon, which itself decides what lies within.
+    Bounds(Area),
 }
 
 impl SearchShape {
@@ -221,12 +223,13 @@ impl SearchShape {
                     && point.distance(beside) <= width / 2.0;
                 within.then(|| middle.distance(point))
             }
+            SearchShape::Bounds(_) => Some(middle.distance(point)),
         }
     }
 
     /// The tiles in which all that lies within can be found, in the order in which Redis looks at them.
     pub fn tiles(self, middle: Point) -> Vec<Tile> {
-        let (bounds, mut steps) = (self.bounds(middle), self.steps(middle.latitude));
+        let (bounds, mut steps) = (self.bounds(middle), self.steps(middle));
         let tile = Tile::at(middle, steps);
         let [north, south, east, west] =
             [(0, 1), (0, -1), (1, 0), (-1, 0)].map(|(x, y)| tile.beside(x, y).area());
@@ -271,11 +274,23 @@ impl SearchShape {
     }
 
     /// How often the map is cut for tiles that are not much larger than the shape.
-    fn steps(self, latitude: f64) -> u32 {
+    fn steps(self, middle: Point) -> u32 {
+        let latitude = middle.latitude;
         let mut reach = match self {
             SearchShape::Circle(radius) => radius,
             SearchShape::Rectangle(width, height) => {
                 ((width / 2.0) * (width / 2.0) + (height / 2.0) * (height / 2.0)).sqrt()
+            }
+            SearchShape::Bounds(area) => {
+                let ((west, east), (south, north)) = (area.longitude, area.latitude);
+                let corners = [(west, south), (west, north), (east, south), (east, north)];
+                let distances = corners.map(|(longitude, latitude)| {
+                    middle.distance(Point {
+                        longitude,
+                        latitude,
+                    })
+                });
+                distances.into_iter().fold(0.0, f64::max)
             }
         };
         if reach == 0.0 {
@@ -296,6 +311,7 @@ impl SearchShape {
         let (width, height) = match self {
             SearchShape::Circle(radius) => (radius, radius),
             SearchShape::Rectangle(width, height) => (width / 2.0, height / 2.0),
+            SearchShape::Bounds(area) => return area,
         };
         let Point {
             longitude,

@@ -1,6 +1,7 @@
 //! The geo family: places are members of a sorted set, their scores say where they are.
 
 mod hash;
+mod polygon;
 mod search;
 
 use bytes::Bytes;
@@ -39,19 +40,21 @@ pub const TABLE: &[Spec] = &[
         .arity(-4),
     read(
         "GEOSEARCH",
-        "key <FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
-         BYBOX width height <M | KM | FT | MI>> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
+        "key <<FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
+         BYBOX width height <M | KM | FT | MI>> | BYPOLYGON num-vertices longitude latitude longitude latitude \
+         longitude latitude [longitude latitude ...]> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
         search::geosearch,
     )
-    .doc("Returns the places within a circle or a rectangle.", "6.2.0", NEAR)
+    .doc("Returns the places within a circle, a rectangle or a polygon.", "6.2.0", NEAR)
     .arity(-7),
     write(
         "GEOSEARCHSTORE",
-        "destination source <FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
-         BYBOX width height <M | KM | FT | MI>> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
+        "destination source <<FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
+         BYBOX width height <M | KM | FT | MI>> | BYPOLYGON num-vertices longitude latitude longitude latitude \
+         longitude latitude [longitude latitude ...]> [ASC | DESC] [COUNT count [ANY]] [STOREDIST]",
         search::store,
     )
-    .doc("Writes the places within a circle or a rectangle to a key.", "6.2.0", NEAR)
+    .doc("Writes the places within a circle, a rectangle or a polygon to a key.", "6.2.0", NEAR)
     .arity(-8)
     .keys(Keys::Range { first: 1, last: 2, step: 1 })
     .access(&[&["OW", "update"], &["RO", "access"]])

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::hash::{Point, SearchShape, Tile};
+use super::polygon::Polygon;
 use super::{coordinates, distance, point, unit};
 use crate::base::kind::Kind;
 use crate::base::num::parse_f64;
@@ -49,6 +50,7 @@ struct Asked {
     /// Whether the centre is a member. It has no position if the key is absent.
     around_member: bool,
     shape: Option<SearchShape>,
+    polygon: Option<Polygon>,
     /// Metres to a unit.
     metres: f64,
     order: Option<Order>,
@@ -176,8 +178,13 @@ impl Asked {
     ) -> Result<bool, CommandError> {
         let left = rest.rest().len();
         let from_point = self.middle.is_some() && !self.around_member;
+        let is_blank = !from_point && !self.around_member && self.shape.is_none();
         if stores && rest.take("STOREDIST") {
             self.store_distance = true;
+        } else if left > 2 && (is_blank || self.polygon.is_some()) && rest.take("BYPOLYGON") {
+            self.take_polygon(rest)?;
+        } else if self.polygon.is_some() {
+            return Ok(false);
         } else if left > 1 && !from_point && rest.take("FROMMEMBER") {
             self.middle = source.point(look, rest.expect()?)?;
             self.around_member = true;
@@ -212,6 +219,19 @@ impl Asked {
         };
         self.target = Some(rest.expect()?.clone());
         Ok(true)
+    }
+
+    fn take_polygon(&mut self, rest: &mut Cursor) -> Result<(), CommandError> {
+        let count = rest.expect_int().ok().and_then(|it| i32::try_from(it).ok());
+        let count = count.ok_or("ERR invalid number of vertices")?;
+        if count < 3 || count as usize > rest.rest().len() / 2 {
+            return Err("ERR GEOSEARCH BYPOLYGON must have at least 3 vertices".into());
+        }
+        let polygon = Polygon((0..count).map(|_| point(rest)).collect::<Result<_, _>>()?);
+        self.middle = Some(polygon.centre());
+        self.shape = Some(SearchShape::Bounds(polygon.bounds()));
+        self.polygon = Some(polygon);
+        Ok(())
     }
 
     fn circle(&mut self, rest: &mut Cursor) -> Result<(), CommandError> {
@@ -294,7 +314,8 @@ impl Asked {
                 break;
             }
             find_in(look, key, held, tile, &mut found, most, |point| {
-                shape.distance(middle, point)
+                let is_inside = self.polygon.as_ref().is_none_or(|it| it.contains(point));
+                shape.distance(middle, point).filter(|_| is_inside)
             })?;
         }
         // Without an order the nearest are meant, unless any will do.

@@ -3,6 +3,8 @@
 //! Hash fields that expire: the `HEXPIRE` family of Redis 7.4, and `HGETEX`, `HSETEX` and `HGETDEL`
 //! of Redis 8.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use smallvec::smallvec;
 
@@ -91,7 +93,7 @@ const fn ends(
 ) -> Spec {
     write(name, syntax, run)
         .arity(-6)
-        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
 }
 
@@ -116,6 +118,8 @@ const GONE: i64 = 2;
 const LAST: i64 = (1 << 46) - 1;
 const NO_FIELDS: &str = "ERR Mandatory argument FIELDS is missing or not at the right position";
 const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
+const FIELDS_TWICE: &str = "ERR FIELDS keyword specified multiple times";
+const MISSING_FIELDS: &str = "ERR missing FIELDS argument";
 
 /// The moment that `arg` says, which may have passed.
 fn moment(call: &Call, when: When, arg: &[u8], now: u64) -> Result<u64, CommandError> {
@@ -129,19 +133,15 @@ fn moment(call: &Call, when: When, arg: &[u8], now: u64) -> Result<u64, CommandE
         .ok_or_else(|| invalid_expire(&call.spec.full_name()))
 }
 
-/// `FIELDS numfields` and so many fields, which are all that is left. `uncounted` refuses what is no such number.
-fn fields<'a>(
-    call: &Call,
-    rest: &mut Cursor<'a>,
-    uncounted: &'static str,
-) -> Result<&'a [Bytes], CommandError> {
+/// `FIELDS numfields` and so many fields, which are all that is left.
+fn fields<'a>(call: &Call, rest: &mut Cursor<'a>) -> Result<&'a [Bytes], CommandError> {
     if !rest.take("FIELDS") {
         return Err(NO_FIELDS.into());
     }
     let count = rest
         .next_arg()
         .ok_or_else(|| wrong_arity(&call.spec.full_name()))?;
-    let count = counted(count).ok_or(uncounted)?;
+    let count = counted(count).ok_or(NOT_POSITIVE)?;
     let named = rest.rest();
     if count != named.len() {
         return Err("ERR The `numfields` parameter must match the number of arguments".into());
@@ -155,6 +155,51 @@ fn counted(arg: &[u8]) -> Option<usize> {
         .ok()
         .and_then(|count| usize::try_from(count).ok())
         .filter(|count| *count > 0)
+}
+
+/// A number of fields, and so many of `words` each. Options may follow. `uncounted` refuses what is no such number.
+fn counted_fields<'a>(
+    rest: &mut Cursor<'a>,
+    words: usize,
+    uncounted: &'static str,
+) -> Result<&'a [Bytes], CommandError> {
+    let count = counted(rest.expect()?).filter(|it| i32::try_from(*it).is_ok());
+    let fields = rest.next_args(count.ok_or(uncounted)? * words);
+    Ok(fields.ok_or("ERR wrong number of arguments")?)
+}
+
+fn unknown(word: &[u8]) -> CommandError {
+    format!("ERR unknown argument: {}", quoted(word, word.len())).into()
+}
+
+/// What follows the time in the `HEXPIRE` family, in any order.
+fn condition_and_fields(
+    mut rest: Cursor<'_>,
+) -> Result<(Option<&'static str>, &[Bytes]), CommandError> {
+    let (mut conditions, mut fields) = (BTreeSet::new(), None);
+    while let [word, more @ ..] = rest.rest() {
+        if !rest.take("FIELDS") {
+            let condition = ["NX", "XX", "GT", "LT"]
+                .into_iter()
+                .find(|it| rest.take(it));
+            conditions.insert(condition.ok_or_else(|| unknown(word))?);
+        } else if fields.is_some() {
+            return Err(FIELDS_TWICE.into());
+        } else if more.len() < 2 {
+            return Err("ERR FIELDS requires at least numfields and one field argument".into());
+        } else {
+            fields = Some(counted_fields(
+                &mut rest,
+                1,
+                "ERR Parameter `numFields` should be greater than 0",
+            )?);
+        }
+    }
+    let fields = fields.ok_or(MISSING_FIELDS)?;
+    if conditions.len() > 1 {
+        return Err("ERR Multiple condition flags specified".into());
+    }
+    Ok((conditions.pop_first(), fields))
 }
 
 fn each_field(
@@ -188,15 +233,7 @@ fn expire(call: &Call, draft: &mut Draft, when: When) -> Answer {
     let key = call.arg(1);
     let held = draft.open(key, Kind::Hash)?;
     let at = moment(call, when, call.arg(2), draft.now())?;
-    let mut rest = call.cursor(3);
-    let word = ["NX", "XX", "GT", "LT"]
-        .into_iter()
-        .find(|word| rest.take(word));
-    let fields = fields(
-        call,
-        &mut rest,
-        "ERR Parameter `numFields` should be greater than 0",
-    )?;
+    let (word, fields) = condition_and_fields(call.cursor(3))?;
     each_field(fields, |field| {
         let Some(end) = end_of(draft, key, held, field)? else {
             return Ok(NO_FIELD);
@@ -233,7 +270,7 @@ fn end_at(draft: &mut Draft, key: &[u8], field: &[u8], end: Deadline) -> Result<
 fn persist(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let held = draft.open(key, Kind::Hash)?;
-    let fields = fields(call, &mut call.cursor(2), NOT_POSITIVE)?;
+    let fields = fields(call, &mut call.cursor(2))?;
     each_field(fields, |field| match end_of(draft, key, held, field)? {
         None => Ok(NO_FIELD),
         Some(Deadline::Never) => Ok(NO_END),
@@ -247,7 +284,7 @@ fn persist(call: &Call, draft: &mut Draft) -> Answer {
 fn tell(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -> Answer {
     let (key, now) = (call.arg(1), view.now());
     let held = view.open(key, Kind::Hash)?;
-    let fields = fields(call, &mut call.cursor(2), NOT_POSITIVE)?;
+    let fields = fields(call, &mut call.cursor(2))?;
     each_field(fields, |field| {
         Ok(match end_of(view, key, held, field)? {
             None => NO_FIELD,
@@ -260,7 +297,7 @@ fn tell(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -> Answer {
 fn getdel(call: &Call, draft: &mut Draft) -> Answer {
     let key = call.arg(1);
     let held = draft.open(key, Kind::Hash)?;
-    let fields = fields(call, &mut call.cursor(2), NOT_POSITIVE)?;
+    let fields = fields(call, &mut call.cursor(2))?;
     let mut values = Vec::with_capacity(fields.len());
     for field in fields {
         let value = text(draft, key, held, field)?;
@@ -273,93 +310,93 @@ fn getdel(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 fn getex(call: &Call, draft: &mut Draft) -> Answer {
-    let (key, mut rest) = (call.arg(1), call.cursor(2));
+    let key = call.arg(1);
     let held = draft.open(key, Kind::Hash)?;
-    let end = match When::option(call.arg(2)) {
-        Some(when) => {
-            rest.next_arg();
-            Some(Deadline::At(moment(
-                call,
-                when,
-                rest.expect()?,
-                draft.now(),
-            )?))
-        }
-        None => rest.take("PERSIST").then_some(Deadline::Never),
-    };
-    let fields = fields(call, &mut rest, NOT_POSITIVE)?;
+    let FieldOptions { ttl, fields, .. } = FieldOptions::parse(call, draft.now())?;
     let mut values = Vec::with_capacity(fields.len());
     for field in fields {
         values.push(Reply::bulk_or_nil(text(draft, key, held, field)?));
-        match (end, end_of(draft, key, held, field)?) {
-            (None, _) | (_, None) | (Some(Deadline::Never), Some(Deadline::Never)) => {}
-            (Some(end), Some(_)) => drop(end_at(draft, key, field, end)?),
+        match (ttl, end_of(draft, key, held, field)?) {
+            (Ttl::Keep, _) | (_, None) | (Ttl::Set(Deadline::Never), Some(Deadline::Never)) => {}
+            (Ttl::Set(end), Some(_)) => drop(end_at(draft, key, field, end)?),
         }
     }
     Ok(Reply::Array(values))
 }
 
-/// What HSETEX is asked for.
-struct Setting<'a> {
+/// The arguments of HGETEX or HSETEX, which may come in any order.
+struct FieldOptions<'a> {
     /// Whether all fields must be there, or none may.
     there: Option<bool>,
     ttl: Ttl,
-    pairs: &'a [Bytes],
+    /// For HSETEX, each with its value.
+    fields: &'a [Bytes],
 }
 
-impl<'a> Setting<'a> {
-    fn parse(call: &Call<'a>, now: u64) -> Result<Setting<'a>, CommandError> {
-        let mut there = None;
-        let mut ttl = None;
-        let mut rest = call.cursor(2);
-        let arity = || wrong_arity(&call.spec.full_name());
-        while !rest.take("FIELDS") {
-            let word = rest.next_arg().ok_or_else(arity)?;
+impl<'a> FieldOptions<'a> {
+    fn parse(call: &Call<'a>, now: u64) -> Result<Self, CommandError> {
+        let sets = call.spec.name == "HSETEX";
+        // Each has a word for what the other does by default.
+        let (usual, other_word, other) = if sets {
+            (Ttl::Set(Deadline::Never), "KEEPTTL", Ttl::Keep)
+        } else {
+            (Ttl::Keep, "PERSIST", Ttl::Set(Deadline::Never))
+        };
+        let (mut there, mut ttl, mut fields, mut rest) = (None, None, None, call.cursor(2));
+        while let Some(word) = rest.next_arg() {
             let when = When::option(word);
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-            if is("FXX") || is("FNX") {
+            if is("FIELDS") {
+                if fields.is_some() {
+                    return Err(FIELDS_TWICE.into());
+                }
+                if rest.rest().is_empty() {
+                    return Err(wrong_arity(&call.spec.full_name()));
+                }
+                fields = Some(counted_fields(
+                    &mut rest,
+                    1 + usize::from(sets),
+                    "ERR invalid number of fields",
+                )?);
+            } else if sets && (is("FXX") || is("FNX")) {
                 if there.replace(is("FXX")).is_some() {
                     return Err("ERR Only one of FXX or FNX arguments can be specified".into());
                 }
-            } else if when.is_none() && !is("KEEPTTL") {
-                return Err(format!("ERR unknown argument: {}", quoted(word, word.len())).into());
+            } else if when.is_none() && !is(other_word) {
+                return Err(unknown(word));
             } else if ttl.is_some() {
-                return Err(
-                    "ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified"
-                        .into(),
-                );
+                return Err(format!(
+                    "ERR Only one of EX, PX, EXAT, PXAT or {other_word} arguments can be specified"
+                )
+                .into());
+            } else if let Some(when) = when {
+                let time = rest.next_arg().ok_or("ERR missing expire time")?;
+                ttl = Some(Ttl::Set(Deadline::At(moment(call, when, time, now)?)));
             } else {
-                ttl = Some(match when {
-                    Some(when) => Ttl::Set(Deadline::At(moment(call, when, rest.expect()?, now)?)),
-                    None => Ttl::Keep,
-                });
+                ttl = Some(other);
             }
         }
-        let count = rest
-            .next_arg()
-            .filter(|_| rest.rest().len() >= 2)
-            .ok_or_else(arity)?;
-        let count = counted(count).ok_or("ERR invalid number of fields")?;
-        let pairs = rest.rest();
-        if count.checked_mul(2) != Some(pairs.len()) {
-            return Err(arity());
-        }
-        Ok(Setting {
+        Ok(FieldOptions {
             there,
-            ttl: ttl.unwrap_or(Ttl::Set(Deadline::Never)),
-            pairs,
+            ttl: ttl.unwrap_or(usual),
+            fields: fields.ok_or(MISSING_FIELDS)?,
         })
     }
 }
 
-/// Whether an HSETEX says when its fields end.
+/// Whether an HGETEX or HSETEX says when its fields end.
 pub fn sets_end(call: &Call) -> bool {
-    Setting::parse(call, 0).is_ok_and(|setting| matches!(setting.ttl, Ttl::Set(Deadline::At(_))))
+    FieldOptions::parse(call, 0)
+        .is_ok_and(|setting| matches!(setting.ttl, Ttl::Set(Deadline::At(_))))
 }
 
 fn setex(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
-    let Setting { there, ttl, pairs } = Setting::parse(call, now)?;
+    let FieldOptions {
+        there,
+        ttl,
+        fields: pairs,
+    } = FieldOptions::parse(call, now)?;
     let held = draft.begin(key, Kind::Hash)?;
     for pair in pairs.chunks_exact(2) {
         let is_there = text(draft, key, held, &pair[0])?.is_some();
@@ -392,7 +429,7 @@ fn expire_events(_: &Call, became: &Became, _: u64) -> EventNames {
 }
 
 fn getex_events(call: &Call, became: &Became, _: u64) -> EventNames {
-    if call.arg(2).eq_ignore_ascii_case(b"PERSIST") {
+    if !sets_end(call) {
         smallvec!["hpersist"]
     } else {
         smallvec![expiry_event(became)]

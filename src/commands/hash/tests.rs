@@ -1,4 +1,4 @@
-//! Fields that end by themselves: every option, refusal and edge, with the replies of Redis 8.2.3.
+//! Fields that end by themselves: every option, refusal and edge, with the replies of Redis 8.8.
 
 use crate::commands::core::errors::{NOT_AN_INTEGER, WRONG_TYPE};
 use crate::commands::tests::check_all;
@@ -11,6 +11,7 @@ const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 const ONE_CONDITION: &str = "ERR Only one of FXX or FNX arguments can be specified";
 const ONE_END: &str = "ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified";
 const NO_NUMBER: &str = "ERR invalid number of fields";
+const MISCOUNTED: &str = "ERR wrong number of arguments";
 const ARITY: &str = "ERR wrong number of arguments for 'hsetex' command";
 
 #[test]
@@ -46,13 +47,19 @@ fn fields_are_given_an_end_on_conditions() {
             "HPEXPIREAT h 70368744177664 FIELDS 1 f",
             "ERR invalid expire time in 'hpexpireat' command",
         ),
-        ("HEXPIRE h 1 f FIELDS 1 f", NO_FIELDS),
-        ("HEXPIRE h 1 NX XX FIELDS 1 f", NO_FIELDS),
+        ("HEXPIRE h 1 f FIELDS 1 f", "ERR unknown argument: f"),
+        (
+            "HEXPIRE h 1 NX XX FIELDS 1 f",
+            "ERR Multiple condition flags specified",
+        ),
         ("HEXPIRE h 1 FIELDS 0 f", NOT_GREATER),
         ("HEXPIRE h 1 FIELDS x f", NOT_GREATER),
-        ("HEXPIRE h 1 FIELDS 2 f", NO_MATCH),
-        ("HEXPIRE h 1 FIELDS 1 f g", NO_MATCH),
-        ("HEXPIRE h 1 NX FIELDS 1", NO_MATCH),
+        ("HEXPIRE h 1 FIELDS 2 f", MISCOUNTED),
+        ("HEXPIRE h 1 FIELDS 1 f g", "ERR unknown argument: g"),
+        (
+            "HEXPIRE h 1 NX FIELDS 1",
+            "ERR FIELDS requires at least numfields and one field argument",
+        ),
         (
             "HEXPIRE h 1 FIELDS 1",
             "ERR wrong number of arguments for 'hexpire' command",
@@ -138,14 +145,20 @@ fn fields_are_returned_and_given_an_end() {
             "HGETEX h PXAT 70368744177664 FIELDS 1 f",
             "ERR invalid expire time in 'hgetex' command",
         ),
-        ("HGETEX h KEEPTTL FIELDS 1 f", NO_FIELDS),
-        ("HGETEX h EX 1 PERSIST FIELDS 1 f", NO_FIELDS),
-        ("HGETEX h EX 1 x 1 f", NO_FIELDS),
-        ("HGETEX h FIELDS 0 f", NOT_POSITIVE),
-        ("HGETEX h FIELDS x f", NOT_POSITIVE),
-        ("HGETEX h FIELDS 2 f", NO_MATCH),
-        ("HGETEX h FIELDS 1 f g", NO_MATCH),
-        ("HGETEX h PERSIST FIELDS 3 f g", NO_MATCH),
+        (
+            "HGETEX h KEEPTTL FIELDS 1 f",
+            "ERR unknown argument: KEEPTTL",
+        ),
+        (
+            "HGETEX h EX 1 PERSIST FIELDS 1 f",
+            "ERR Only one of EX, PX, EXAT, PXAT or PERSIST arguments can be specified",
+        ),
+        ("HGETEX h EX 1 x 1 f", "ERR unknown argument: x"),
+        ("HGETEX h FIELDS 0 f", NO_NUMBER),
+        ("HGETEX h FIELDS x f", NO_NUMBER),
+        ("HGETEX h FIELDS 2 f", MISCOUNTED),
+        ("HGETEX h FIELDS 1 f g", "ERR unknown argument: g"),
+        ("HGETEX h PERSIST FIELDS 3 f g", MISCOUNTED),
         ("HGETEX h EX 10 FIELDS 2 f g", "[nil nil]"),
         ("HSET h f 1 g 2 i 3", "(3)"),
         ("HGETEX h EX 100 FIELDS 2 f nothing", "[1 nil]"),
@@ -192,11 +205,11 @@ fn fields_are_written_with_an_end() {
         ),
         ("HSETEX h FIELDS 0 f v", NO_NUMBER),
         ("HSETEX h FIELDS x f v", NO_NUMBER),
-        ("HSETEX h FIELDS 2 f v", ARITY),
-        ("HSETEX h FIELDS 1 f v g", ARITY),
-        ("HSETEX h FIELDS 1 f v g w", ARITY),
-        ("HSETEX h EX 1 FIELDS 1 f", ARITY),
-        ("HSETEX h EX 1 FIELDS 1", ARITY),
+        ("HSETEX h FIELDS 2 f v", MISCOUNTED),
+        ("HSETEX h FIELDS 1 f v g", "ERR unknown argument: g"),
+        ("HSETEX h FIELDS 1 f v g w", "ERR unknown argument: g"),
+        ("HSETEX h EX 1 FIELDS 1 f", MISCOUNTED),
+        ("HSETEX h EX 1 FIELDS 1", MISCOUNTED),
         ("HSETEX h EX 1 FNX FIELDS", ARITY),
         ("HSETEX h EX 1 FNX x", "ERR unknown argument: x"),
         ("HSETEX h FNX EX FIELDS 1 f", NOT_AN_INTEGER),

@@ -70,6 +70,7 @@ pub(super) const BLMPOP: Spec = write(
     },
     keys: |call| counted_keys_after_timeout(call.args),
     kind: Some(Kind::List),
+    retry_after: |_| None,
     alone: |call, at| {
         let keys = counted_keys_after_timeout(call.args).len();
         with_arguments(
@@ -127,6 +128,7 @@ const FOR_ANY: &Waits = &Waits {
     timeout: last_as_seconds,
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::List),
+    retry_after: |_| None,
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
 };
 
@@ -135,6 +137,7 @@ pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Counted::parse(call, 1).map(|_| None),
     keys: |call| counted_keys(call.args),
     kind: Some(Kind::List),
+    retry_after: |_| None,
     alone: |call, at| {
         let keys = counted_keys(call.args).len();
         with_arguments(
@@ -153,6 +156,7 @@ const FOR_SOURCE: &Waits = &Waits {
     },
     keys: |_| vec![1],
     kind: Some(Kind::List),
+    retry_after: |_| None,
     alone: |call, _| -> Arguments { call.args.iter().cloned().collect() },
 };
 

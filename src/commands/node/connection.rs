@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::client;
-use super::info::REDIS_VERSION;
 use super::pubsub;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
+use crate::base::version::redis_version;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::handling::{InMulti, InScript, Mark, Secrets};
@@ -194,11 +194,11 @@ impl<'a> Greeting<'a> {
     }
 }
 
-/// What a server says of itself: Redis 7.2, since libraries choose their ways by name and version.
+/// What a server says of itself: that it is Redis, since libraries choose their ways by name and version.
 fn greeting(session: &Session) -> Reply {
     Reply::map([
         ("server", Reply::bulk_static("redis")),
-        ("version", Reply::bulk_static(REDIS_VERSION)),
+        ("version", Reply::bulk_static(redis_version())),
         (
             "proto",
             Reply::Int(if session.protocol == Protocol::Resp3 {
@@ -312,7 +312,7 @@ mod tests {
         let mut bench = Bench::new();
         bench.check(
             "HELLO 3",
-            "%7\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n7.2.4\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:5\r\n\
+            "%7\r\n$6\r\nserver\r\n$5\r\nredis\r\n$7\r\nversion\r\n$5\r\n8.8.0\r\n$5\r\nproto\r\n:3\r\n$2\r\nid\r\n:5\r\n\
              $4\r\nmode\r\n$10\r\nstandalone\r\n$4\r\nrole\r\n$6\r\nmaster\r\n$7\r\nmodules\r\n*0\r\n",
         );
         assert!(bench.run("HELLO").starts_with("%7\r\n"));

@@ -6,15 +6,13 @@
 
 use std::fmt::{Display, Write};
 
+use crate::base::version::redis_version;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::facts::{CommandFacts, Facts, FollowerFacts};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Session};
 use crate::resp::Reply;
-
-/// The Redis that this node says it is.
-pub const REDIS_VERSION: &str = "7.2.4";
 
 /// This store's own version.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -173,7 +171,7 @@ fn cluster(facts: &Facts, lines: &mut Lines) {
 
 fn server(facts: &Facts, lines: &mut Lines) {
     let server = &facts.server;
-    lines.add("redis_version", REDIS_VERSION);
+    lines.add("redis_version", redis_version());
     lines.add("redynamo_version", OWN_VERSION);
     lines.add("redis_git_sha1", "00000000");
     lines.add("redis_git_dirty", 0);
@@ -635,7 +633,7 @@ mod tests {
     fn what_libraries_act_on_is_there() {
         let text = render(&facts(), &["all".into()]);
         for line in [
-            "redis_version:7.2.4",
+            "redis_version:8.8.0",
             "redis_mode:standalone",
             "loading:0",
             "role:master",

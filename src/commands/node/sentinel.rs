@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use super::info::{OWN_VERSION, REDIS_VERSION};
+use super::info::OWN_VERSION;
+use crate::base::version::redis_version;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, unknown_command};
 use crate::commands::core::facts::{SentinelFacts, SentinelNode};
@@ -219,7 +220,7 @@ pub(super) fn role(facts: SentinelFacts) -> Reply {
 pub(super) fn info(facts: &SentinelFacts) -> Reply {
     let mut lines = vec![
         "# Server".into(),
-        format!("redis_version:{REDIS_VERSION}"),
+        format!("redis_version:{}", redis_version()),
         format!("redynamo_version:{OWN_VERSION}"),
         "redis_mode:sentinel\r\n\r\n# Sentinel".into(),
         format!("sentinel_masters:{}", facts.names.len()),

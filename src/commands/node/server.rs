@@ -5,8 +5,9 @@
 use bytes::Bytes;
 
 use super::acl;
-use super::info::{self, OWN_VERSION, REDIS_VERSION};
+use super::info::{self, OWN_VERSION};
 use super::{command, config, debug, follow, latency, memory, sentinel, slowlog};
+use crate::base::version::redis_version;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{InScript, Mark};
@@ -303,7 +304,8 @@ fn failover(call: &Call, _: &Session, _: &dyn Host) -> Answer {
 fn lolwut(_: &Call, _: &Session, _: &dyn Host) -> Answer {
     const RING: &str = "       . o .\n    o         .\n   .    every    o\n   o    node is  .\n   .   the same  o\n    o         .\n       . o .\n";
     Ok(Reply::text(format!(
-        "{RING}\nRedis ver. {REDIS_VERSION} (redynamo {OWN_VERSION})\n"
+        "{RING}\nRedis ver. {} (redynamo {OWN_VERSION})\n",
+        redis_version()
     )))
 }
 
@@ -321,7 +323,7 @@ mod tests {
         bench.check("ROLE", "*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n");
         bench.host.facts.persistence.last_sync_s = 1_699_999_999;
         bench.check("LASTSAVE", ":1699999999\r\n");
-        assert!(bench.run("LOLWUT VERSION 5").contains("Redis ver. 7.2.4"));
+        assert!(bench.run("LOLWUT VERSION 5").contains("Redis ver. 8.8.0"));
         bench.check("MODULE LIST", "*0\r\n");
     }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::base::id::Db;
+use crate::base::version;
 use crate::commands::acl::Denial;
 use crate::commands::core::handling::InScript;
 use crate::commands::core::session::ClientMode;
@@ -54,7 +55,7 @@ fn verify_one(args: &[Bytes], read_only: bool) -> Result<&'static Spec, Reply> {
             "ERR This Redis command is not allowed from script",
         ));
     }
-    if waits(spec, args) {
+    if version::is_7_2() && waits(spec, args) {
         let name = String::from_utf8_lossy(args.first().map(|name| &name[..]).unwrap_or_default());
         return Err(Reply::error(format!(
             "ERR {name} command is not allowed with BLOCK option from scripts"
@@ -89,7 +90,7 @@ fn waits(spec: &Spec, args: &[Bytes]) -> bool {
         at += match word.to_ascii_uppercase().as_slice() {
             b"BLOCK" => return true,
             b"GROUP" => 3,
-            b"COUNT" => 2,
+            b"COUNT" | b"CLAIM" => 2,
             b"NOACK" => 1,
             _ => return false,
         };

@@ -118,6 +118,11 @@ const SCRIPT: &[Spec] = &[
         "2.6.0",
         "O(N) with N being the length in bytes of the script body.",
     ),
+    sub("SHOW", "sha1", Handler::Cluster(show)).arity(3).flags(Flags::STALE).doc(
+        "Returns the text of a script that the cluster knows.",
+        "8.0.0",
+        "O(1)",
+    ),
 ];
 
 const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
@@ -145,6 +150,9 @@ pub enum Notice {
 
 /// A script that is not known.
 pub const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
+
+/// A script that `SCRIPT SHOW` does not find.
+pub const NO_SCRIPT_TO_SHOW: &str = "NOSCRIPT No matching script.";
 
 fn called(call: &Call) -> Result<ScriptCall, CommandError> {
     let keys = keys_of(call.args)?;
@@ -185,6 +193,11 @@ fn load(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
     Ok(ClusterCall::Scripts(AboutScripts::Load(
         call.arg(2).clone(),
     )))
+}
+
+fn show(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {
+    let sha = sha_of(call.arg(2)).ok_or(NO_SCRIPT_TO_SHOW)?;
+    Ok(ClusterCall::Scripts(AboutScripts::Show(sha)))
 }
 
 fn exists(call: &Call, _: &Session) -> Result<ClusterCall, CommandError> {

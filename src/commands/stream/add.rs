@@ -5,9 +5,12 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
+
 use super::delete::{ReferencePolicy, References};
 use super::id::Id;
 use super::opened::{Opened, Way};
+use super::producers::{Producers, automatic_name};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::model::look::PAGE;
@@ -64,6 +67,8 @@ struct Options {
     limit: Option<u64>,
     policy: Option<ReferencePolicy>,
     no_stream: bool,
+    /// An idempotent producer, and its name for the message unless that follows from the fields.
+    producer: Option<(Bytes, Option<Bytes>)>,
     /// Of an XADD: the id, and where its fields begin.
     id: Option<(Wanted, usize)>,
 }
@@ -85,8 +90,21 @@ impl Options {
                 options.policy = Some(policy);
             } else if adds && is("NOMKSTREAM") {
                 options.no_stream = true;
+            } else if adds && is("IDMPAUTO") && more > 0 {
+                options.take_producer("IDMPAUTO", call.arg(at + 1), None)?;
+                at += 1;
+            } else if adds && is("IDMP") && more > 1 {
+                options.take_producer("IDMP", call.arg(at + 1), Some(call.arg(at + 2)))?;
+                at += 2;
             } else if adds {
-                options.id = Some((Wanted::parse(word)?, at + 1));
+                let wanted = Wanted::parse(word)?;
+                if options.producer.is_some() && wanted != Wanted::Now {
+                    return Err(
+                        "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs"
+                            .into(),
+                    );
+                }
+                options.id = Some((wanted, at + 1));
                 break;
             } else {
                 return Err(SYNTAX.into());
@@ -94,6 +112,27 @@ impl Options {
             at += 1;
         }
         Ok(options)
+    }
+
+    fn take_producer(
+        &mut self,
+        option: &str,
+        producer: &Bytes,
+        name: Option<&Bytes>,
+    ) -> Result<(), CommandError> {
+        if self.producer.is_some() {
+            return Err("ERR syntax error, IDMP/IDMPAUTO specified multiple times".into());
+        }
+        if producer.is_empty() {
+            return Err(
+                format!("ERR syntax error, {option} requires a non-empty producer ID").into(),
+            );
+        }
+        if name.is_some_and(Bytes::is_empty) {
+            return Err("ERR syntax error, IDMP requires a non-empty idempotent ID".into());
+        }
+        self.producer = Some((producer.clone(), name.cloned()));
+        Ok(())
     }
 
     /// `MAXLEN [= | ~] count` or `MINID [= | ~] id`; answers where its last word stands.
@@ -179,7 +218,7 @@ impl Wanted {
 pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
     let (key, now) = (call.arg(1), draft.now());
     let options = Options::parse(call, true)?;
-    let trim = options.trim(draft.stream_block())?;
+    let trim = options.trim(draft.stream_settings().block)?;
     let (wanted, at) = options.id.ok_or_else(|| wrong_arity("xadd"))?;
     let fields = call.args.get(at..).unwrap_or_default();
     if fields.is_empty() || fields.len() % 2 == 1 {
@@ -196,6 +235,17 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
     } else {
         Opened::begin(draft, key)?
     };
+    let message = options
+        .producer
+        .map(|(producer, name)| (producer, name.unwrap_or_else(|| automatic_name(fields))));
+    if let Some((producer, name)) = &message {
+        let mut producers = Producers::of(draft, &stream)?;
+        if let Some(id) = producers.find(draft, producer, name)? {
+            producers.totals.duplicates = producers.totals.duplicates.saturating_add(1);
+            producers.put_totals(draft)?;
+            return Ok(id.reply());
+        }
+    }
     if stream.log.last == Id::MAX {
         return Err(
             "ERR The stream has exhausted the last possible ID, unable to add more items".into(),
@@ -209,6 +259,9 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
         return Err("ERR Elements are too large to be stored".into());
     }
     stream.add(draft, id, fields)?;
+    if let Some((producer, name)) = &message {
+        Producers::of(draft, &stream)?.record(draft, producer, name, id)?;
+    }
     if let Some(trim) = trim {
         trim_to(draft, &mut stream, trim)?;
     }
@@ -217,7 +270,7 @@ pub(super) fn xadd(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 pub(super) fn xtrim(call: &Call, draft: &mut Draft) -> Answer {
-    let trim = Options::parse(call, false)?.trim(draft.stream_block())?;
+    let trim = Options::parse(call, false)?.trim(draft.stream_settings().block)?;
     let trim = trim.ok_or("ERR syntax error, XTRIM must be called with a trimming strategy")?;
     let Some(mut stream) = Opened::change(draft, call.arg(1))? else {
         return Ok(Reply::Int(0));
@@ -239,7 +292,7 @@ fn trim_to(draft: &mut Draft, stream: &mut Opened, trim: Trim) -> Result<i64, Fa
     let (before, len, block) = (
         stream.log.added.saturating_sub(stream.len),
         stream.len,
-        draft.stream_block(),
+        draft.stream_settings().block,
     );
     // The last block need not be full to go.
     let allowed = |most: u64| {

@@ -126,6 +126,8 @@ impl Patcher<'_, '_> {
             SideRow::Group(name) => self.group(&name, was_there)?,
             SideRow::Consumer { group, name } => self.consumer(&group, &name, was_there)?,
             SideRow::Pending { group, id } => return self.pending(&group, id, was_there),
+            // The replica may be older than Redis 8.6.
+            SideRow::Window | SideRow::Totals | SideRow::Queue | SideRow::Message { .. } => {}
         }
         Ok(Patch::Written)
     }
@@ -181,7 +183,7 @@ impl Patcher<'_, '_> {
                     b"XCLAIM",
                     self.key,
                     &group.name,
-                    &pending.consumer,
+                    pending.consumer.as_deref().unwrap_or_default(),
                     b"0",
                     text.as_bytes(),
                 ];

@@ -5,23 +5,27 @@ use bytes::Bytes;
 use super::group::{Consumer, ConsumerGroup, PendingEntry, SideRow};
 use super::id::Id;
 use super::log::Log;
-use super::opened::{Opened, field_texts, pending_of, sides_of};
-use crate::base::kind::Tag;
+use super::opened::{Opened, WriteOrder, field_texts, pending_of, sides_of, write_order};
+use super::producers::{Producers, Totals, is_recent, message_of, totals_of, window_of};
+use crate::base::kind::{Kind, Tag};
+use crate::base::stream_settings::IdempotencyWindow;
 use crate::commands::CommandError;
 use crate::commands::core::errors::BAD_FORMAT;
-use crate::model::{Draft, Element, Fault};
+use crate::model::{Draft, Element, Fault, View};
 use crate::rdb::write::{
     ConsumerState, Delivery, EncodedValue, GroupState, RdbVersion, StreamState, StreamWriter,
 };
 use crate::rdb::{Item, StreamId};
 
-/// Takes the rows of a stream in their stored order: entries, log, groups, consumers, pending entries.
+/// Takes the rows of a stream in their stored order: entries, log, groups, consumers, pending entries, producers.
 pub struct StreamEncoder {
     writer: StreamWriter,
     state: StreamState,
     /// The id at which concurrent writers of the stream diverged. Groups resume there, so that they
     /// miss no entry.
     parted: Option<Id>,
+    /// Released entries with their groups, to be sorted by when they were written.
+    released: Vec<(WriteOrder, Bytes, Delivery)>,
 }
 
 impl StreamEncoder {
@@ -31,6 +35,7 @@ impl StreamEncoder {
             writer: StreamWriter::new(newest),
             state: StreamState::default(),
             parted: None,
+            released: Vec::new(),
         }
     }
 
@@ -80,8 +85,8 @@ impl StreamEncoder {
                     },
                 );
             }
-            SideRow::Pending { group, id } => {
-                let Some(group) = groups.get_mut(&group) else {
+            SideRow::Pending { group: name, id } => {
+                let Some(group) = groups.get_mut(&name) else {
                     return Ok(());
                 };
                 let PendingEntry {
@@ -94,21 +99,66 @@ impl StreamEncoder {
                     at_ms: delivered,
                     count: times,
                 };
-                group
-                    .consumers
-                    .entry(consumer)
-                    .or_default()
-                    .pending
-                    .push(delivery);
+                match consumer {
+                    Some(consumer) => group
+                        .consumers
+                        .entry(consumer)
+                        .or_default()
+                        .pending
+                        .push(delivery),
+                    None => self.released.push((write_order(row), name, delivery)),
+                }
+            }
+            SideRow::Window => self.state.window = window_of(row, now)?,
+            SideRow::Totals => {
+                let totals = totals_of(row, now)?;
+                self.state.message_totals = [totals.added, totals.duplicates];
+            }
+            SideRow::Queue => {}
+            SideRow::Message { producer, name } => {
+                let id = message_of(row, now)?;
+                if is_recent(id, self.state.window, now) {
+                    self.state
+                        .producers
+                        .entry(producer)
+                        .or_default()
+                        .insert((id.into(), name));
+                }
             }
         }
         Ok(())
     }
 
     /// The value.
-    pub fn finish(self) -> EncodedValue {
-        self.writer.finish(&self.state)
+    pub fn finish(mut self) -> EncodedValue {
+        self.released.sort_by_key(|(order, ..)| *order);
+        for (_, group, delivery) in self.released {
+            self.state
+                .groups
+                .entry(group)
+                .or_default()
+                .released
+                .push(delivery);
+        }
+        self.writer.finish(self.state)
     }
+}
+
+/// Whether a key is a stream of which only the encoding of Redis 8.8 holds everything.
+pub fn needs_redis_8(view: &mut View, key: &[u8]) -> Result<bool, Fault> {
+    if view.kind(key)? != Some(Kind::Stream) {
+        return Ok(false);
+    }
+    let Some(stream) = Opened::read(view, key)? else {
+        return Ok(false);
+    };
+    for group in stream.groups(view)? {
+        if stream.count_released(view, &group)? > 0 {
+            return Ok(true);
+        }
+    }
+    let producers = Producers::of(view, &stream)?;
+    Ok(producers.window != IdempotencyWindow::default() || producers.totals != Totals::default())
 }
 
 /// [`Log::join`] of the versions of a row.
@@ -135,7 +185,7 @@ pub fn restore_stream(
 ) -> Result<(), CommandError> {
     let mut stream = Opened::begin(draft, key)?;
     let mut group = ConsumerGroup::default();
-    let mut consumer = Bytes::new();
+    let mut consumer = None;
     for item in items {
         match item? {
             Item::Entry { id, fields } => stream.add(draft, id.into(), &fields)?,
@@ -173,7 +223,7 @@ pub fn restore_stream(
             }
             Item::Consumer { name, seen, active } => {
                 stream.put_consumer(draft, &group, &name, Consumer { seen, active })?;
-                consumer = name;
+                consumer = Some(name);
             }
             Item::Pending {
                 id,
@@ -187,7 +237,24 @@ pub fn restore_stream(
                 };
                 stream.put_pending(draft, &group, id.into(), &pending)?;
             }
-            Item::Omitted(_) => {}
+            Item::Released => consumer = None,
+            Item::Window(window) => stream.put_window(draft, window)?,
+            Item::Message { producer, name, id } => {
+                let mut producers = Producers::of(draft, &stream)?;
+                if producers.find(draft, &producer, &name)?.is_none() {
+                    producers.record(draft, &producer, &name, id.into())?;
+                }
+            }
+            Item::MessageTotals {
+                added: 0,
+                duplicates: 0,
+            } => {}
+            Item::MessageTotals { added, duplicates } => {
+                let mut producers = Producers::of(draft, &stream)?;
+                producers.totals.added = counter(added)?;
+                producers.totals.duplicates = counter(duplicates)?;
+                producers.put_totals(draft)?;
+            }
             _ => return Err(BAD_FORMAT.into()),
         }
     }

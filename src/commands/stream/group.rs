@@ -18,6 +18,12 @@ use crate::model::summarize::{PENDING_ROW, put_name};
 const LOG_ROW: u8 = 0;
 const GROUP_ROW: u8 = 1;
 const CONSUMER_ROW: u8 = 2;
+/// The rows of idempotent producers: see `producers.rs`.
+pub const WINDOW_ROW: u8 = 4;
+pub const TOTALS_ROW: u8 = 5;
+pub const QUEUE_ROW: u8 = 6;
+pub const PLACE_ROW: u8 = 7;
+pub const MESSAGE_ROW: u8 = 8;
 
 /// The name of the log's row.
 pub const LOG: &[u8] = &[LOG_ROW];
@@ -26,8 +32,22 @@ pub const LOG: &[u8] = &[LOG_ROW];
 pub enum SideRow {
     Log,
     Group(Bytes),
-    Consumer { group: Bytes, name: Bytes },
-    Pending { group: Bytes, id: Id },
+    Consumer {
+        group: Bytes,
+        name: Bytes,
+    },
+    Pending {
+        group: Bytes,
+        id: Id,
+    },
+    Window,
+    Totals,
+    /// The queue of a producer, or a place in it.
+    Queue,
+    Message {
+        producer: Bytes,
+        name: Bytes,
+    },
 }
 
 impl SideRow {
@@ -38,18 +58,25 @@ impl SideRow {
     }
 
     fn read(reader: &mut Reader) -> Decoded<SideRow> {
-        let group =
+        let owner =
             |reader: &mut Reader| reader.u16().and_then(|length| reader.take(length.into()));
         Ok(match reader.u8()? {
             LOG_ROW => SideRow::Log,
             GROUP_ROW => SideRow::Group(reader.rest()),
             CONSUMER_ROW => SideRow::Consumer {
-                group: group(reader)?,
+                group: owner(reader)?,
                 name: reader.rest(),
             },
             PENDING_ROW => SideRow::Pending {
-                group: group(reader)?,
+                group: owner(reader)?,
                 id: Id::of_name(&reader.rest()),
+            },
+            WINDOW_ROW => SideRow::Window,
+            TOTALS_ROW => SideRow::Totals,
+            QUEUE_ROW | PLACE_ROW => SideRow::Queue,
+            MESSAGE_ROW => SideRow::Message {
+                producer: owner(reader)?,
+                name: reader.rest(),
             },
             _ => return Err(DecodeError::Invalid("name")),
         })
@@ -89,9 +116,10 @@ pub fn owned_rows(group: &[u8], consumer: &[u8]) -> Vec<u8> {
     name
 }
 
-fn rows_of(first: u8, group: &[u8]) -> Vec<u8> {
+/// How the names of one kind of rows of a group or a producer begin.
+pub fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
     let mut name = vec![first];
-    put_name(&mut name, group);
+    put_name(&mut name, owner);
     name
 }
 
@@ -283,8 +311,8 @@ impl Consumer {
 /// An entry that was delivered and not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingEntry {
-    /// The consumer that holds it.
-    pub consumer: Bytes,
+    /// The consumer that holds it; none after `XNACK`.
+    pub consumer: Option<Bytes>,
     /// When it was last delivered, in milliseconds since the epoch.
     pub delivered: u64,
     /// How often.
@@ -292,22 +320,35 @@ pub struct PendingEntry {
 }
 
 impl PendingEntry {
-    /// The content of its row. It begins with the consumer, by whom an index row is named.
+    /// The most deliveries that are counted.
+    pub const MOST_TIMES: u64 = i64::MAX as u64;
+
+    /// The count of deliveries after one more.
+    pub fn once_more(times: u64) -> u64 {
+        times.saturating_add(1).min(Self::MOST_TIMES)
+    }
+
+    /// The content of its row. It begins with the consumer, by whom an index row is named. A released entry has the empty name
+    /// there, and one more byte at the end, which 0.2.0 ignores.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.consumer.len() + 12);
-        put_name(&mut out, &self.consumer);
+        let consumer = self.consumer.as_deref().unwrap_or_default();
+        let mut out = Vec::with_capacity(consumer.len() + 12);
+        put_name(&mut out, consumer);
         put_varint(&mut out, self.delivered);
         put_varint(&mut out, self.times);
+        out.extend(self.consumer.is_none().then_some(1u8));
         out
     }
 
     /// Reads what [`PendingEntry::to_bytes`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<PendingEntry> {
         let len = reader.u16()?;
+        let consumer = reader.take(len.into())?;
+        let (delivered, times) = (reader.varint()?, reader.varint()?);
         Ok(PendingEntry {
-            consumer: reader.take(len.into())?,
-            delivered: reader.varint()?,
-            times: reader.varint()?,
+            consumer: (reader.remaining() == 0).then_some(consumer),
+            delivered,
+            times,
         })
     }
 }
@@ -354,7 +395,7 @@ mod tests {
             prop_assert_eq!(ConsumerGroup::read(&mut Reader::new(group.to_bytes().into())), Ok(group));
             let consumer = Consumer { seen, active };
             prop_assert_eq!(Consumer::read(&mut Reader::new(consumer.to_bytes().into())), Ok(consumer));
-            let pending = PendingEntry { consumer: name.into(), delivered: seen, times: 3 };
+            let pending = PendingEntry { consumer: active.map(|_| name.into()), delivered: seen, times: 3 };
             prop_assert_eq!(PendingEntry::read(&mut Reader::new(pending.to_bytes().into())), Ok(pending));
         }
 

@@ -3,7 +3,9 @@
 use super::group::ConsumerGroup;
 use super::id::Id;
 use super::opened::{Opened, PendingPages, Way};
+use super::producers::Producers;
 use super::{entries, no_such_group, signed};
+use crate::base::version;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, misused};
 use crate::model::{Fault, View};
@@ -70,7 +72,9 @@ pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
     let mut rest = call.cursor(3);
     if rest.rest().is_empty() {
         return Ok(Reply::map(
-            itself(&stream).into_iter().chain(ends(view, &stream)?),
+            itself(view, &stream)?
+                .into_iter()
+                .chain(ends(view, &stream)?),
         ));
     }
     let (full, count) = (rest.take("FULL"), rest.take("COUNT"));
@@ -91,13 +95,13 @@ pub(super) fn stream(call: &Call, view: &mut View) -> Answer {
         ("entries", Reply::Array(shown)),
         ("groups", Reply::Array(groups)),
     ];
-    Ok(Reply::map(itself(&stream).into_iter().chain(more)))
+    Ok(Reply::map(itself(view, &stream)?.into_iter().chain(more)))
 }
 
 /// What both forms begin with.
-fn itself(stream: &Opened) -> [(&'static str, Reply); 7] {
+fn itself(view: &mut View, stream: &Opened) -> Result<Vec<(&'static str, Reply)>, Fault> {
     let (log, blocks) = (&stream.log, stream.len.div_ceil(BLOCK));
-    [
+    let mut fields = vec![
         ("length", Reply::Int(signed(stream.len))),
         ("radix-tree-keys", Reply::Int(signed(blocks))),
         ("radix-tree-nodes", Reply::Int(signed(blocks + 1))),
@@ -105,7 +109,21 @@ fn itself(stream: &Opened) -> [(&'static str, Reply); 7] {
         ("max-deleted-entry-id", log.deleted.reply()),
         ("entries-added", Reply::Int(signed(log.added))),
         ("recorded-first-entry-id", log.first.reply()),
-    ]
+    ];
+    if !version::is_7_2() {
+        let producers = Producers::of(view, stream)?;
+        let (active, messages) = producers.count(view)?;
+        let counts = [
+            ("idmp-duration", producers.window.seconds),
+            ("idmp-maxsize", producers.window.size),
+            ("pids-tracked", active),
+            ("iids-tracked", messages),
+            ("iids-added", producers.totals.added),
+            ("iids-duplicates", producers.totals.duplicates),
+        ];
+        fields.extend(counts.map(|(name, count)| (name, Reply::Int(signed(count)))));
+    }
+    Ok(fields)
 }
 
 fn ends(view: &mut View, stream: &Opened) -> Result<[(&'static str, Reply); 3], CommandError> {
@@ -137,7 +155,7 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
         ]));
     }
     let [read, lag] = progress(stream, group);
-    Ok(Reply::map([
+    let mut fields = vec![
         ("name", Reply::Bulk(group.name.clone())),
         ("last-delivered-id", group.last.reply()),
         ("entries-read", read),
@@ -146,9 +164,15 @@ fn full_group(view: &mut View, stream: &Opened, group: &ConsumerGroup, count: u6
             "pel-count",
             Reply::Int(signed(stream.count_pending(view, group)?)),
         ),
-        ("pending", pending),
-        ("consumers", Reply::Array(consumers)),
-    ]))
+    ];
+    if !version::is_7_2() {
+        fields.push((
+            "nacked-count",
+            Reply::Int(signed(stream.count_released(view, group)?)),
+        ));
+    }
+    fields.extend([("pending", pending), ("consumers", Reply::Array(consumers))]);
+    Ok(Reply::map(fields))
 }
 
 /// Up to `count` pending entries of a group, or of one of its consumers, which then is not named.
@@ -168,7 +192,8 @@ fn pending_of(
             .into_iter()
             .take(usize::try_from(count).unwrap_or(usize::MAX) - shown.len())
         {
-            let owner = Some(Reply::Bulk(pending.consumer)).filter(|_| consumer.is_none());
+            let owner = Some(Reply::Bulk(pending.consumer.unwrap_or_default()))
+                .filter(|_| consumer.is_none());
             let [delivered, times] =
                 [pending.delivered, pending.times].map(|number| Reply::Int(signed(number)));
             shown.push(Reply::array(

@@ -14,6 +14,7 @@ mod info;
 mod log;
 mod opened;
 mod pending;
+mod producers;
 mod read;
 
 use std::ops::ControlFlow;
@@ -32,22 +33,23 @@ use super::core::syntax::ArgumentKind;
 use super::elements::READ_AT_ONCE;
 use super::help::spec as help;
 use crate::base::kind::{Kind, Tag};
-use crate::model::{Became, Draft, Fault, View};
+use crate::model::{Became, Draft, Fault, RowKey, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 pub(super) use changes::stream_changes;
-pub use dump::{StreamEncoder, restore_stream};
+pub use dump::{StreamEncoder, needs_redis_8, restore_stream};
 pub use id::Id;
 pub use opened::fields;
 use opened::{Opened, Way, shown};
+pub use producers::automatic_name;
 pub use read::Reading;
 
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write(
         "XADD",
-        "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] \
-         <* | id> field value [field value ...]",
+        "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO pid | IDMP pid iid] \
+         [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
         add::xadd,
     )
     .doc("Adds an entry to a stream; creates the key if need be.", "5.0.0", "O(1), and O(N) to trim N entries")
@@ -55,7 +57,23 @@ pub const TABLE: &[Spec] = &[
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
-    .events(Events::Computed(add_events)),
+    .events(Events::Computed(add_events))
+    .mark(Mark::Bookkeeping),
+    write("XCFGSET", "key [IDMP-DURATION idmp-duration] [IDMP-MAXSIZE idmp-maxsize]", producers::xcfgset)
+        .doc("Sets how much a stream remembers of idempotent producers.", "8.6.0", "O(N) to forget N messages")
+        .arity(-2)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "update"]])
+        .argument_kinds(&[("idmp-duration", ArgumentKind::Integer), ("idmp-maxsize", ArgumentKind::Integer)])
+        .events(Events::Computed(no_events))
+        .mark(Mark::Bookkeeping),
+    write("XIDMPRECORD", "key pid iid stream-id", producers::xidmprecord)
+        .doc("Records an existing entry as the message of an idempotent producer.", "8.6.2", "O(1)")
+        .arity(5)
+        .flags(Flags::DENYOOM.and(Flags::FAST))
+        .access(&[&["RW", "update"]])
+        .events(Events::Computed(no_events))
+        .mark(Mark::Bookkeeping),
     write("XTRIM", "key <<MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]>", add::xtrim)
         .doc("Removes entries from the front of a stream.", "5.0.0", "O(N), N the number of entries removed")
         .arity(-4)
@@ -110,15 +128,17 @@ pub const TABLE: &[Spec] = &[
         .in_script(InScript::RefusesBlock),
     write(
         "XREADGROUP",
-        "<GROUP group consumer> [COUNT count] [BLOCK milliseconds] [NOACK] <STREAMS key [key ...] id [id ...]>",
+        "<GROUP group consumer> [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] \
+         <STREAMS key [key ...] id [id ...]>",
         read::xreadgroup,
     )
     .doc(
         "Delivers entries that no consumer of a group was given, or returns again what this one has.",
         "5.0.0",
-        "O(N), N the number of entries returned",
+        "O(N), N the number of entries returned; with CLAIM, of all that are pending",
     )
     .arity(-7)
+    .argument_kinds(&[("min-idle-time", ArgumentKind::Integer)])
     .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
     .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 4)]))
     .access(&[&["RO", "access"]])
@@ -130,6 +150,13 @@ pub const TABLE: &[Spec] = &[
     write("XACK", "key group id [id ...]", pending::xack)
         .doc("Acknowledges entries that were delivered to a group.", "5.0.0", "O(N), N the number of ids")
         .arity(-4)
+        .flags(Flags::FAST)
+        .access(&[&["RW", "update"]])
+        .events(Events::Computed(no_events))
+        .mark(Mark::Bookkeeping),
+    write("XNACK", "key group <SILENT | FAIL | FATAL> <IDS numids id [id ...]> [RETRYCOUNT count] [FORCE]", pending::xnack)
+        .doc("Releases pending entries, so that any consumer can claim them at once.", "8.8.0", "O(N), N the number of ids")
+        .arity(-7)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
@@ -295,8 +322,17 @@ const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
         .categories(&[])
 }
 
+/// Whether a change has added or removed entries.
+pub(super) fn has_changed_entries(became: &Became) -> bool {
+    let mut rows = became
+        .rows
+        .iter()
+        .filter_map(|(row, ..)| RowKey::split(row));
+    rows.any(|(tag, _)| tag == Kind::Stream.tag())
+}
+
 /// Whether a change has removed entries.
-pub(super) fn has_lost_entries(became: &Became, now: u64) -> bool {
+fn has_lost_entries(became: &Became, now: u64) -> bool {
     became.count(now, false, |tag, _| tag == Kind::Stream.tag()) > 0
 }
 
@@ -308,7 +344,7 @@ fn add_events(_: &Call, became: &Became, now: u64) -> EventNames {
     if has_lost_entries(became, now) {
         smallvec!["xadd", "xtrim"]
     } else {
-        smallvec!["xadd"]
+        EventNames::from_elem("xadd", has_changed_entries(became).into())
     }
 }
 

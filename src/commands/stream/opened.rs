@@ -6,14 +6,15 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::group::{
-    Consumer, ConsumerGroup, LOG, PendingEntry, consumer_rows, group_row, owned_rows, pending_row,
-    pending_rows,
+    Consumer, ConsumerGroup, LOG, PendingEntry, WINDOW_ROW, consumer_rows, group_row, owned_rows,
+    pending_row, pending_rows,
 };
 use super::id::Id;
 use super::log::Log;
-use crate::base::codec::{Decoded, Reader, put_bytes};
+use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
+use crate::base::stream_settings::IdempotencyWindow;
 use crate::model::look::{HeldKind, PAGE, Span};
 use crate::model::{Draft, Element, Fault, Look, View, Visible};
 use crate::resp::Reply;
@@ -21,8 +22,8 @@ use crate::resp::Reply;
 /// A stream that is there.
 #[derive(Debug, Clone)]
 pub struct Opened<'k> {
-    key: &'k [u8],
-    held: HeldKind,
+    pub(super) key: &'k [u8],
+    pub(super) held: HeldKind,
     /// The stream's metadata.
     pub log: Log,
     /// How many entries it has.
@@ -94,12 +95,28 @@ impl<'k> Opened<'k> {
             count: 0,
             hidden_until: None,
         };
-        Ok(Opened {
+        let stream = Opened {
             key,
             held,
             log: Log::default(),
             len: 0,
-        })
+        };
+        let window = draft.stream_settings().window;
+        if window != IdempotencyWindow::default() {
+            stream.put_window(draft, window)?;
+        }
+        Ok(stream)
+    }
+
+    /// Writes how much the stream remembers of idempotent producers. The default needs no row.
+    pub fn put_window(&self, draft: &mut Draft, window: IdempotencyWindow) -> Result<(), Fault> {
+        if window == IdempotencyWindow::default() {
+            return draft.remove_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW]);
+        }
+        let mut data = Vec::new();
+        put_varint(&mut data, window.seconds);
+        put_varint(&mut data, window.size);
+        draft.put_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW], data.into())
     }
 
     fn logs(&self, look: &mut impl Look) -> Result<SmallVec<[Log; 1]>, Fault> {
@@ -296,7 +313,7 @@ impl<'k> Opened<'k> {
         draft.remove_beside(self.key, Tag::STREAM_SIDE, &group_row(&group.name))
     }
 
-    fn remove_rows(&self, draft: &mut Draft, begin: &[u8]) -> Result<(), Fault> {
+    pub(super) fn remove_rows(&self, draft: &mut Draft, begin: &[u8]) -> Result<(), Fault> {
         let mut names = Vec::new();
         self.beside(draft, Tag::STREAM_SIDE, begin, Id::MIN, |name, _| {
             names.push(name);
@@ -488,6 +505,26 @@ impl<'k> Opened<'k> {
         from: Id,
         mut each: impl FnMut(Id) -> ControlFlow<()>,
     ) -> Result<(), Fault> {
+        // The index has released entries under the empty name too.
+        if consumer.is_empty() {
+            let now = look.now();
+            return self.beside(
+                look,
+                Tag::STREAM_SIDE,
+                &pending_rows(&group.name),
+                from,
+                |name, row| {
+                    let is_own = pending_of(row, now)?
+                        .consumer
+                        .is_some_and(|it| it.is_empty());
+                    Ok(if is_own {
+                        each(Id::of_name(&name))
+                    } else {
+                        ControlFlow::Continue(())
+                    })
+                },
+            );
+        }
         let rows = owned_rows(&group.name, consumer);
         self.beside(look, Tag::STREAM_PENDING, &rows, from, |name, _| {
             Ok(each(Id::of_name(&name)))
@@ -509,6 +546,29 @@ impl<'k> Opened<'k> {
         Ok(count)
     }
 
+    /// How many pending entries of a group have no consumer.
+    pub fn count_released(
+        &self,
+        look: &mut impl Look,
+        group: &ConsumerGroup,
+    ) -> Result<u64, Fault> {
+        let (mut count, rows) = (0u64, owned_rows(&group.name, b""));
+        self.beside(
+            look,
+            Tag::STREAM_PENDING,
+            &rows,
+            group.pending_from,
+            |_, _| {
+                count += 1;
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        if count > 0 && self.consumer(look, group, b"")?.is_some() {
+            count = count.saturating_sub(self.count_owned(look, group, b"")?);
+        }
+        Ok(count)
+    }
+
     /// How many entries are pending in a group.
     pub fn count_pending(&self, look: &mut impl Look, group: &ConsumerGroup) -> Result<u64, Fault> {
         let mut count = 0;
@@ -527,7 +587,7 @@ impl<'k> Opened<'k> {
 
     /// Calls `each` with rows of `tag` whose names begin with `begin`, and what follows that, until it breaks. `from` is
     /// where to begin among those that end with an id.
-    fn beside(
+    pub(super) fn beside(
         &self,
         look: &mut impl Look,
         tag: Tag,
@@ -562,7 +622,7 @@ impl<'k> Opened<'k> {
         Ok(())
     }
 
-    fn sides<T>(
+    pub(super) fn sides<T>(
         &self,
         look: &mut impl Look,
         name: &[u8],
@@ -671,6 +731,14 @@ pub(super) fn sides_of<T>(
 pub(super) fn pending_of(row: &Element, now: u64) -> Result<PendingEntry, Fault> {
     PendingEntry::read(&mut Reader::new(row.text(now)))
         .map_err(|error| Fault::Store(format!("a pending entry: {error}")))
+}
+
+/// Sorts rows in the order in which they were written.
+pub(super) type WriteOrder = Option<(u64, u64)>;
+
+pub(super) fn write_order(row: &Element) -> WriteOrder {
+    let versions = row.cell.versions().iter();
+    versions.map(|it| (it.stamp.0, it.dot.counter)).max()
 }
 
 /// The first name after all names with the prefix `begin`.

@@ -1,4 +1,4 @@
-//! What was delivered and not acknowledged: XACK, XPENDING, XCLAIM, XAUTOCLAIM.
+//! What was delivered and not acknowledged: XACK, XNACK, XPENDING, XCLAIM, XAUTOCLAIM.
 //!
 //! Pending entries are counted on demand: a stored count that two sides of a network partition wrote would stay wrong.
 
@@ -29,6 +29,82 @@ pub(super) fn xack(call: &Call, draft: &mut Draft) -> Answer {
         }
     }
     Ok(Reply::Int(done))
+}
+
+/// The arguments of an XNACK.
+struct Release {
+    ids: Vec<Id>,
+    /// The new count of deliveries, if it does not follow from the old one.
+    times: Option<u64>,
+    /// Whether the last delivery does not count.
+    is_silent: bool,
+    force: bool,
+}
+
+impl Release {
+    fn parse(call: &Call) -> Result<Release, CommandError> {
+        let mut rest = call.cursor(3);
+        let mode = ["SILENT", "FAIL", "FATAL"]
+            .into_iter()
+            .find(|mode| rest.take(mode));
+        let mode = mode.ok_or("ERR mode must be SILENT, FAIL, or FATAL")?;
+        let mut times = (mode == "FATAL").then_some(PendingEntry::MOST_TIMES);
+        let (mut named, mut force) = (None, false);
+        while let [word, more @ ..] = rest.rest() {
+            if rest.take("FORCE") {
+                force = true;
+            } else if !more.is_empty() && rest.take("RETRYCOUNT") {
+                let count = u64::try_from(rest.expect_int()?);
+                times = Some(count.map_err(|_| "ERR Invalid RETRYCOUNT value, must be >= 0")?);
+            } else if !more.is_empty() && rest.take("IDS") {
+                let count = rest
+                    .expect_int()
+                    .ok()
+                    .filter(|it| (1..=i64::from(i32::MAX)).contains(it));
+                let count = count.ok_or("ERR numids must be a positive integer")?;
+                named = Some(
+                    rest.next_args(count as usize)
+                        .ok_or("ERR number of IDs doesn't match numids")?,
+                );
+            } else {
+                return Err(format!(
+                    "ERR Unrecognized XNACK option '{}'",
+                    quoted(word, usize::MAX)
+                )
+                .into());
+            }
+        }
+        Ok(Release {
+            ids: ids(named.ok_or("ERR syntax error, expected IDS keyword")?)?,
+            times,
+            is_silent: mode == "SILENT",
+            force,
+        })
+    }
+}
+
+pub(super) fn xnack(call: &Call, draft: &mut Draft) -> Answer {
+    let (stream, before) = existing(call, draft)?;
+    let (release, mut group, mut released) = (Release::parse(call)?, before.clone(), 0);
+    for id in release.ids {
+        let times = match stream.pending(draft, &group, id)? {
+            Some(pending) => pending.times.saturating_sub(release.is_silent.into()),
+            None if release.force && stream.entry(draft, id)?.is_some() => 0,
+            None => continue,
+        };
+        let pending = PendingEntry {
+            consumer: None,
+            delivered: 0,
+            times: release.times.unwrap_or(times),
+        };
+        stream.put_pending(draft, &group, id, &pending)?;
+        group.hold(id);
+        released += 1;
+    }
+    if group != before {
+        stream.put_group(draft, &group)?;
+    }
+    Ok(Reply::Int(released))
 }
 
 /// Which pending entries are asked for.
@@ -91,7 +167,7 @@ fn summary(view: &mut View, stream: &Opened, group: &ConsumerGroup) -> Answer {
             Reply::NilArray,
         ]));
     };
-    let mut sum = 0;
+    let mut sum = stream.count_released(view, group)?;
     let mut consumers = Vec::new();
     for (name, _) in stream.consumers(view, group)? {
         let count = stream.count_owned(view, group, &name)?;
@@ -120,13 +196,16 @@ fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked
             if id > asked.until || found.len() as u64 == asked.count {
                 return Ok(Reply::Array(found));
             }
-            let idle = elapsed(now, pending.delivered);
-            if asked.idle == 0 || idle >= asked.idle {
+            if asked.idle == 0 || is_idle(&pending, now, asked.idle) {
+                let idle = pending
+                    .consumer
+                    .as_ref()
+                    .map_or(-1, |_| elapsed(now, pending.delivered).max(0));
                 let times = Reply::Int(signed(pending.times));
                 found.push(Reply::array([
                     id.reply(),
-                    Reply::Bulk(pending.consumer),
-                    Reply::Int(idle.max(0)),
+                    Reply::Bulk(pending.consumer.unwrap_or_default()),
+                    Reply::Int(idle),
                     times,
                 ]));
             }
@@ -138,6 +217,11 @@ fn listed(view: &mut View, stream: &Opened, group: &ConsumerGroup, asked: &Asked
 /// Milliseconds since then, below zero for a time to come.
 fn elapsed(now: u64, then: u64) -> i64 {
     signed(now).saturating_sub(signed(then))
+}
+
+/// Whether an entry was released, or has been pending for so many milliseconds.
+fn is_idle(pending: &PendingEntry, now: u64, least: i64) -> bool {
+    pending.consumer.is_none() || elapsed(now, pending.delivered) >= least
 }
 
 /// Words after the ids of an XCLAIM.
@@ -213,7 +297,7 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
             continue;
         };
         let times = match pending {
-            Some(pending) if least_idle > 0 && elapsed(now, pending.delivered) < least_idle => {
+            Some(pending) if least_idle > 0 && !is_idle(&pending, now, least_idle) => {
                 continue;
             }
             Some(pending) => pending.times,
@@ -223,14 +307,14 @@ pub(super) fn xclaim(call: &Call, draft: &mut Draft) -> Answer {
         let times = claim.times.unwrap_or(if claim.just_id {
             times
         } else {
-            times.saturating_add(1)
+            PendingEntry::once_more(times)
         });
         stream.put_pending(
             draft,
             &group,
             id,
             &PendingEntry {
-                consumer: consumer.clone(),
+                consumer: Some(consumer.clone()),
                 delivered,
                 times,
             },
@@ -349,16 +433,16 @@ impl Taking<'_> {
             self.gone.push(id.reply());
             return Ok(true);
         };
-        if self.least_idle > 0 && elapsed(now, pending.delivered) < self.least_idle {
+        if self.least_idle > 0 && !is_idle(&pending, now, self.least_idle) {
             return Ok(false);
         }
         let times = if self.just_id {
             pending.times
         } else {
-            pending.times.saturating_add(1)
+            PendingEntry::once_more(pending.times)
         };
         let taken = PendingEntry {
-            consumer: self.consumer.clone(),
+            consumer: Some(self.consumer.clone()),
             delivered: now,
             times,
         };

@@ -1,14 +1,16 @@
 //! XREAD and XREADGROUP.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::group::{ConsumerGroup, PendingEntry};
+use super::group::{ConsumerGroup, PendingEntry, pending_rows};
 use super::id::Id;
-use super::opened::{Opened, PendingPages, Way, shown, shown_by};
-use super::{entries_from, no_group};
-use crate::base::kind::Kind;
+use super::opened::{Opened, PendingPages, Way, pending_of, shown, shown_by, write_order};
+use super::{entries_from, no_group, signed};
+use crate::base::kind::{Kind, Tag};
+use crate::base::version;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
@@ -30,6 +32,8 @@ pub struct Reading<'a> {
     /// Most entries of each stream.
     count: u64,
     no_ack: bool,
+    /// Pending entries that have been idle for so many milliseconds come before new ones.
+    claim: Option<u64>,
 }
 
 impl<'a> Reading<'a> {
@@ -44,6 +48,7 @@ impl<'a> Reading<'a> {
             group: None,
             count: u64::MAX,
             no_ack: false,
+            claim: None,
         };
         let mut at = 1;
         while let Some(word) = args.get(at) {
@@ -70,6 +75,18 @@ impl<'a> Reading<'a> {
                 }
                 asked.group = Some((call.arg(at + 1), call.arg(at + 2)));
                 at += 2;
+            } else if is("CLAIM") && more > 0 {
+                if !of_group {
+                    return Err(only_groups("CLAIM"));
+                }
+                let idle = call
+                    .int(at + 1)
+                    .map_err(|_| "ERR min-idle-time is not an integer or out of range")?;
+                asked.claim = Some(
+                    u64::try_from(idle)
+                        .map_err(|_| "ERR min-idle-time must be a positive integer")?,
+                );
+                at += 1;
             } else if is("NOACK") {
                 if !of_group {
                     return Err(only_groups("NOACK"));
@@ -118,6 +135,11 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
     timeout: |call| Ok(Reading::parse(call)?.block),
     keys: |call| keys(call.args),
     kind: None,
+    // Each try reads all pending entries, so a long idle time gets fewer of them.
+    retry_after: |call| {
+        let idle = Reading::parse(call).ok()?.claim?;
+        Some(Duration::from_millis((idle / 10).clamp(100, 1_000)))
+    },
     alone: |call, at| {
         let keys = keys(call.args);
         let first = keys.first().copied().unwrap_or(at);
@@ -131,12 +153,14 @@ pub(super) const FOR_ANYTHING: Waits = Waits {
 
 fn unbalanced(call: &Call) -> CommandError {
     let mark = if call.spec.name == "XREADGROUP" {
-        '>'
+        " or '>'"
+    } else if version::is_7_2() {
+        " or '$'"
     } else {
-        '$'
+        ", '+', or '$'"
     };
     format!(
-        "ERR Unbalanced '{}' list of streams: for each stream key an ID or '{mark}' must be specified.",
+        "ERR Unbalanced '{}' list of streams: for each stream key an ID{mark} must be specified.",
         call.spec.full_name()
     )
     .into()
@@ -153,7 +177,7 @@ pub(super) fn keys(args: &[Bytes]) -> Vec<usize> {
     while let Some(word) = args.get(at) {
         at += match word.to_ascii_uppercase().as_slice() {
             b"NOACK" => 1,
-            b"BLOCK" | b"COUNT" => 2,
+            b"BLOCK" | b"COUNT" | b"CLAIM" => 2,
             b"GROUP" => 3,
             b"STREAMS" => {
                 let count = args.len() - at - 1;
@@ -235,7 +259,7 @@ enum Wants {
 }
 
 pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
-    let asked = Reading::parse(call)?;
+    let mut asked = Reading::parse(call)?;
     let Some((group, consumer)) = asked.group else {
         return Err(SYNTAX.into());
     };
@@ -245,14 +269,8 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
         let stream = Opened::change(draft, key)?.ok_or_else(refused)?;
         stream.group(draft, group)?.ok_or_else(refused)?;
         let wants = match id.as_ref() {
-            b"$" => {
-                return Err(
-                    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of \
-                            this consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID \
-                            would just return an empty result set."
-                        .into(),
-                );
-            }
+            b"$" => return Err(meaningless('$')),
+            b"+" if !version::is_7_2() => return Err(meaningless('+')),
             b">" => Wants::New,
             id => Wants::Own(Id::parse(id, 0)?),
         };
@@ -262,6 +280,8 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     for (key, stream, wants) in opened {
         // A stream may be named twice.
         let group = stream.group(draft, group)?.unwrap_or_default();
+        // As in Redis, asking for the history of one stream ends CLAIM for those after it.
+        asked.claim = asked.claim.filter(|_| wants == Wants::New);
         let reader = Reader {
             stream: &stream,
             group,
@@ -279,6 +299,22 @@ pub(super) fn xreadgroup(call: &Call, draft: &mut Draft) -> Answer {
     Ok(answer(found))
 }
 
+/// An entry as `CLAIM` shows it: with its idle time, and how often it was delivered before.
+fn with_history(mut entry: Reply, idle: u64, times: u64) -> Reply {
+    if let Reply::Array(parts) = &mut entry {
+        parts.extend([idle, times].map(|number| Reply::Int(signed(number))));
+    }
+    entry
+}
+
+fn meaningless(id: char) -> CommandError {
+    format!(
+        "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
+         specifying a proper ID, or use the > ID to get new messages. The {id} ID would just return an empty result set."
+    )
+    .into()
+}
+
 /// A consumer that reads a stream.
 struct Reader<'r, 'k> {
     stream: &'r Opened<'k>,
@@ -294,33 +330,39 @@ impl Reader<'_, '_> {
         let mut group = self.group.clone();
         let mut given = Vec::new();
         let mut found = Vec::new();
-        if let Some(from) = group.last.next().filter(|_| group.last < stream.log.last) {
-            stream.walk(
-                draft,
-                (from, Id::MAX),
-                Way::Up,
-                self.asked.count,
-                |id, entry| {
-                    let had = found.len();
-                    found.extend(shown_by(id, entry, now, |writer| {
-                        !group.has_passed(id, writer)
-                    }));
-                    group.advance(id, &stream.log, stream.len);
-                    if found.len() > had {
-                        given.push(id);
-                    }
-                    if given.len() as u64 == self.asked.count {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                },
-            )?;
+        let claimed = self.claim(draft, &mut found)?;
+        let (count, claims) = (self.asked.count - claimed, self.asked.claim.is_some());
+        if let Some(from) = group
+            .last
+            .next()
+            .filter(|_| count > 0 && group.last < stream.log.last)
+        {
+            stream.walk(draft, (from, Id::MAX), Way::Up, count, |id, entry| {
+                let had = found.len();
+                found.extend(
+                    shown_by(id, entry, now, |writer| !group.has_passed(id, writer)).map(|entry| {
+                        if claims {
+                            with_history(entry, 0, 0)
+                        } else {
+                            entry
+                        }
+                    }),
+                );
+                group.advance(id, &stream.log, stream.len);
+                if found.len() > had {
+                    given.push(id);
+                }
+                if given.len() as u64 == count {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            })?;
         }
         let got = !given.is_empty() && !self.asked.no_ack;
         if got {
             let pending = PendingEntry {
-                consumer: self.consumer.clone(),
+                consumer: Some(self.consumer.clone()),
                 delivered: now,
                 times: 1,
             };
@@ -335,10 +377,64 @@ impl Reader<'_, '_> {
         if group != self.group {
             stream.put_group(draft, &group)?;
         }
+        let got = got || claimed > 0;
         if got || self.is_to_be_noted(draft)? {
             stream.note_consumer(draft, &group, self.consumer, got)?;
         }
         Ok(found)
+    }
+
+    /// Takes over idle entries: released ones first, then those that have waited longest. Returns how many.
+    fn claim(&self, draft: &mut Draft, found: &mut Vec<Reply>) -> Result<u64, Fault> {
+        let Some(least_idle) = self.asked.claim else {
+            return Ok(0);
+        };
+        let (stream, group, now) = (self.stream, &self.group, draft.now());
+        let (mut idle, mut claimed) = (Vec::new(), 0);
+        stream.beside(
+            draft,
+            Tag::STREAM_SIDE,
+            &pending_rows(&group.name),
+            group.pending_from,
+            |name, row| {
+                let PendingEntry {
+                    consumer,
+                    delivered,
+                    times,
+                } = pending_of(row, now)?;
+                if now.saturating_sub(delivered) >= least_idle {
+                    idle.push((
+                        consumer.is_some(),
+                        delivered,
+                        write_order(row),
+                        Id::of_name(&name),
+                        times,
+                    ));
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
+        idle.sort_unstable();
+        for (_, delivered, _, id, times) in idle {
+            let Some(entry) = stream.entry(draft, id)? else {
+                continue;
+            };
+            found.extend(
+                shown(id, &entry, now)
+                    .map(|entry| with_history(entry, now.saturating_sub(delivered), times)),
+            );
+            let taken = PendingEntry {
+                consumer: Some(self.consumer.clone()),
+                delivered: now,
+                times: PendingEntry::once_more(times),
+            };
+            stream.put_pending(draft, group, id, &taken)?;
+            claimed += 1;
+            if claimed == self.asked.count {
+                break;
+            }
+        }
+        Ok(claimed)
     }
 
     /// Whether to record the attempt of a consumer that got no entries. Blocked consumers retry
@@ -371,7 +467,7 @@ impl Reader<'_, '_> {
                     continue;
                 };
                 found.extend(shown(id, &entry, now));
-                (pending.delivered, pending.times) = (now, pending.times.saturating_add(1));
+                (pending.delivered, pending.times) = (now, PendingEntry::once_more(pending.times));
                 stream.put_pending(draft, &self.group, id, &pending)?;
             }
         }

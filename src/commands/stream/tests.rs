@@ -103,3 +103,56 @@ fn what_is_read_of_long_streams_is_read_while_it_is_written_beside_short_ones() 
     assert_eq!(lengths("XREAD COUNT 7 STREAMS t s 0 0"), [1, 7]);
     assert_eq!(lengths("XREAD STREAMS s 10"), [READ_AT_ONCE as usize]);
 }
+
+/// How many rows stream `s` has for the queues, places and messages of producers.
+fn producer_rows(replica: &mut TestReplica) -> usize {
+    replica.view(Default::default(), |view| {
+        let (stream, mut count) = (Opened::read(view, b"s").unwrap().unwrap(), 0);
+        for kind in [group::QUEUE_ROW, group::PLACE_ROW, group::MESSAGE_ROW] {
+            stream
+                .beside(view, Tag::STREAM_SIDE, &[kind], Id::MIN, |_, _| {
+                    count += 1;
+                    Ok(ControlFlow::Continue(()))
+                })
+                .unwrap();
+        }
+        count
+    })
+}
+
+#[test]
+fn messages_expire_and_producers_that_never_return_leave_no_rows() {
+    let mut replica = TestReplica::new(1);
+    let first = replica.run("XADD s IDMP p 1 * f v");
+    replica.now += 99_999;
+    assert_eq!(replica.run("XADD s IDMP p 1 * f v"), first);
+    replica.now += 1;
+    let second = replica.run("XADD s IDMP p 1 * f v");
+    assert_ne!(second, first);
+    assert_eq!(replica.run("XADD s IDMP p 1 * f v"), second);
+    // Ten producers are within the window at any time.
+    for producer in 0..200 {
+        replica.now += 10_000;
+        replica.run(&format!("XADD s IDMP p{producer} 1 * f v"));
+        assert!(producer_rows(&mut replica) <= 20 * 3);
+    }
+}
+
+#[test]
+fn the_messages_of_both_sides_are_recognised_and_leave_the_window() {
+    let [mut one, mut other] = [1, 2].map(TestReplica::new);
+    let add = |side: &mut TestReplica, name: u32| side.run(&format!("XADD s IDMP p {name} * f v"));
+    one.run("XADD s 1 f v");
+    one.run("XCFGSET s IDMP-MAXSIZE 3");
+    one.tell(&mut other);
+    other.now += 5;
+    let own: Vec<Reply> = (0..9).map(|name| add(&mut one, name)).collect();
+    let foreign = add(&mut other, 100);
+    other.tell(&mut one);
+    assert_eq!(
+        [add(&mut one, 8), add(&mut one, 100)],
+        [own[8].clone(), foreign]
+    );
+    (10..13).for_each(|name| drop(add(&mut one, name)));
+    assert_eq!(producer_rows(&mut one), 1 + 3 + 3);
+}

@@ -69,6 +69,7 @@ pub(super) const BZMPOP: Spec = write(
     },
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
+    retry_after: |_| None,
     alone: |call, at| counted_alone(call, 2, at),
 })
 .events(Events::Computed(super::mpop_events))
@@ -79,6 +80,7 @@ pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Popping::parse(call, 1).map(|_| None),
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
+    retry_after: |_| None,
     alone: |call, at| counted_alone(call, 1, at),
 };
 
@@ -94,6 +96,7 @@ const FOR_ANY: &Waits = &Waits {
     timeout: |call| last_as_seconds(call).map(Some),
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::Zset),
+    retry_after: |_| None,
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
 };
 

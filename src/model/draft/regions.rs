@@ -78,6 +78,15 @@ impl Draft<'_> {
         done
     }
 
+    /// Like [`RowSource::keys_of`], with the keys that the draft has used. Some may be absent, or be named twice.
+    pub fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
+        let stored = self.row_source.keys_of(db, most)?;
+        let heads = self.rows.iter().filter(|row| RowKey::is_head(&row.key));
+        let heads = heads.filter_map(|row| RowKey::decode(row.key.clone()).ok());
+        let own = heads.filter(|head| head.db == db).map(|head| head.key);
+        Ok(stored.map(|stored| stored.into_iter().chain(own).collect()))
+    }
+
     /// The regions that are locked for it, in the order in which they were.
     pub fn regions(&self) -> &[Region] {
         if self.covers_all() {

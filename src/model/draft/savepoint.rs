@@ -14,6 +14,7 @@ use super::regions::context_for;
 use crate::base::budget::Budget;
 use crate::base::id::Db;
 use crate::base::kind::Tag;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::Text;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment};
@@ -258,8 +259,8 @@ impl RowSource for Draft<'_> {
         self.scroll_range(&RowRange::new(from, to, true))
     }
 
-    fn stream_block(&self) -> u64 {
-        self.row_source.stream_block()
+    fn stream_settings(&self) -> StreamSettings {
+        self.row_source.stream_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

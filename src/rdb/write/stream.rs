@@ -1,17 +1,19 @@
 //! Writing streams: entries in nodes, then counters and consumer groups. An id is one number, with the milliseconds in
 //! its upper half.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes};
 
 use super::listpack::Listpack;
 use super::{EncodedValue, RdbVersion, put_length, put_string};
+use crate::base::stream_settings::IdempotencyWindow;
 
 /// The encoding of streams before Redis 7.
 pub const STREAM_WITHOUT_COUNTERS: u8 = 15;
 const STREAM_WITH_COUNTERS: u8 = 19;
 const STREAM_WITH_ACTIVITY: u8 = 21;
+const STREAM_OF_REDIS_8: u8 = 27;
 
 /// The size of a node: Redis' defaults.
 const NODE_ENTRIES: i64 = 100;
@@ -30,6 +32,12 @@ pub struct StreamState {
     pub added: u64,
     /// Consumer groups by name.
     pub groups: BTreeMap<Bytes, GroupState>,
+    /// How much it remembers of idempotent producers.
+    pub window: IdempotencyWindow,
+    /// Id and name of each producer's messages.
+    pub producers: BTreeMap<Bytes, BTreeSet<(u128, Bytes)>>,
+    /// How many messages were ever added, and how many were repetitions.
+    pub message_totals: [u64; 2],
 }
 
 /// A consumer group.
@@ -41,6 +49,8 @@ pub struct GroupState {
     pub read: Option<u64>,
     /// Consumers by name.
     pub consumers: BTreeMap<Bytes, ConsumerState>,
+    /// The pending entries without a consumer, in the order of their release.
+    pub released: Vec<Delivery>,
 }
 
 /// A consumer.
@@ -133,8 +143,15 @@ impl StreamWriter {
     }
 
     /// The value.
-    pub fn finish(mut self, state: &StreamState) -> EncodedValue {
+    pub fn finish(mut self, mut state: StreamState) -> EncodedValue {
         self.close_node();
+        // Older encodings have a consumer for every pending entry.
+        for group in state.groups.values_mut() {
+            if self.newest != RdbVersion::Redis88 && !group.released.is_empty() {
+                let nameless = group.consumers.entry(Bytes::new()).or_default();
+                nameless.pending.append(&mut group.released);
+            }
+        }
         let mut consumers = state
             .groups
             .values()
@@ -143,6 +160,7 @@ impl StreamWriter {
         let has_activity = consumers.any(|consumer| consumer.active_ms != Some(consumer.seen_ms));
         let (encoding, version) = match self.newest {
             RdbVersion::Redis5 => (STREAM_WITHOUT_COUNTERS, RdbVersion::Redis5),
+            RdbVersion::Redis88 => (STREAM_OF_REDIS_8, RdbVersion::Redis88),
             _ if has_activity && self.newest >= RdbVersion::Redis72 => {
                 (STREAM_WITH_ACTIVITY, RdbVersion::Redis72)
             }
@@ -165,6 +183,9 @@ impl StreamWriter {
                 put_length(out, group.read.map_or(u64::MAX, |read| read.min(added)));
             }
             put_deliveries(out, group, version);
+        }
+        if version == RdbVersion::Redis88 {
+            put_producers(out, &state);
         }
         let value = EncodedValue::new(encoding, version, self.nodes, self.body.into());
         EncodedValue {
@@ -205,6 +226,7 @@ fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
         .consumers
         .values()
         .flat_map(|consumer| &consumer.pending)
+        .chain(&group.released)
         .collect();
     pending.sort_by_key(|delivery| delivery.id);
     put_length(out, pending.len() as u64);
@@ -226,6 +248,33 @@ fn put_deliveries(out: &mut Vec<u8>, group: &GroupState, version: RdbVersion) {
             .iter()
             .for_each(|delivery| out.put_u128(delivery.id));
     }
+    if version == RdbVersion::Redis88 {
+        put_length(out, group.released.len() as u64);
+        group
+            .released
+            .iter()
+            .for_each(|delivery| out.put_u128(delivery.id));
+    }
+}
+
+fn put_producers(out: &mut Vec<u8>, state: &StreamState) {
+    put_length(out, state.window.seconds);
+    put_length(out, state.window.size);
+    put_length(out, state.producers.len() as u64);
+    for (producer, messages) in &state.producers {
+        // Both sides of a network partition may have filled the window.
+        let surplus = messages.len().saturating_sub(state.window.size as usize);
+        put_string(out, producer);
+        put_length(out, (messages.len() - surplus) as u64);
+        for (id, name) in messages.iter().skip(surplus) {
+            put_string(out, name);
+            put_id(out, *id);
+        }
+    }
+    state
+        .message_totals
+        .iter()
+        .for_each(|total| put_length(out, *total));
 }
 
 fn halves(id: u128) -> [u64; 2] {

@@ -36,6 +36,7 @@ use crate::base::codec::Reader;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::base::lanes::Lanes;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::metrics::COUNTS_ANYTHING;
@@ -62,8 +63,7 @@ pub struct RowCache {
     draws: AtomicU64,
     /// When and how often keys were used.
     access_stats: AccessStats,
-    /// How many entries of a stream go at a time, as it is set.
-    stream_block: AtomicU64,
+    stream_settings: RwLock<StreamSettings>,
     compact_limits: RwLock<CompactLimits>,
 }
 
@@ -126,7 +126,7 @@ impl RowCache {
             misses: AtomicU64::new(0),
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
-            stream_block: AtomicU64::new(100),
+            stream_settings: RwLock::default(),
             compact_limits: RwLock::default(),
         }
     }
@@ -136,9 +136,9 @@ impl RowCache {
         &self.access_stats
     }
 
-    /// Sets how many stream entries an approximate trim removes at a time.
-    pub fn set_stream_block(&self, entries: u64) {
-        self.stream_block.store(entries, Ordering::Relaxed);
+    /// Changes the settings of streams.
+    pub fn set_stream_settings(&self, settings: StreamSettings) {
+        *self.stream_settings.write() = settings;
     }
 
     /// Sets up to which sizes collections count as compact.
@@ -146,9 +146,9 @@ impl RowCache {
         *self.compact_limits.write() = limits;
     }
 
-    /// See [`RowSource::stream_block`].
-    pub fn stream_block(&self) -> u64 {
-        self.stream_block.load(Ordering::Relaxed)
+    /// See [`RowSource::stream_settings`].
+    pub fn stream_settings(&self) -> StreamSettings {
+        *self.stream_settings.read()
     }
 
     /// See [`RowSource::compact_limits`].
@@ -459,8 +459,8 @@ impl RowSource for RegionRows<'_> {
         self.cache.access_stats.restore(db, key, now, usage);
     }
 
-    fn stream_block(&self) -> u64 {
-        self.cache.stream_block()
+    fn stream_settings(&self) -> StreamSettings {
+        self.cache.stream_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

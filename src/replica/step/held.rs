@@ -10,18 +10,21 @@ use bytes::Bytes;
 use super::MOST_RESERVED;
 use crate::base::budget::Budget;
 use crate::base::id::{Db, Region};
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::look::RowPage;
+use crate::model::look::{PAGE, RowPage, kind_of_head};
+use crate::model::row::after;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::row_cache::RegionRows;
 use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
 use crate::replica::reservation::Access;
 use crate::replica::{Demand, Length, Replica};
+use crate::storage::Space;
 
 /// Locks or reservations, never both: a reservation needs its region's lock to end.
 pub(super) struct HeldRegions<'a> {
@@ -213,6 +216,34 @@ impl RowSource for HeldRegions<'_> {
         Ok(replica.draft_context(self.state(region)?, region, moment))
     }
 
+    fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
+        // A step in a cluster releases its regions before it commits.
+        if self.used.is_some() {
+            return Ok(None);
+        }
+        let (replica, mut keys) = (self.replica, Vec::new());
+        for partition in replica.partitions.iter() {
+            self.state(Region { db, partition })?;
+        }
+        replica.committer.commit_pending();
+        let (mut from, end) = (RowKey::bound(db, 0), RowKey::bound(db, u64::MAX));
+        while keys.len() <= most {
+            let page = replica.store.range(Space::Data, &from, &end, PAGE);
+            let page = page.map_err(|error| Fault::Store(error.to_string()))?;
+            let Some((last, _)) = page.last() else { break };
+            from =
+                RowKey::head_of(last).map_or_else(|| after(last), |head| RowKey::after_key(&head));
+            for (row, _) in page.iter().filter(|(row, _)| RowKey::is_head(row)) {
+                let row = Bytes::copy_from_slice(row);
+                // The store still has the rows that a flush hides.
+                if kind_of_head(&*self.head(&row)?, 0).is_some() {
+                    keys.extend(RowKey::decode(row).map(|row| row.key));
+                }
+            }
+        }
+        Ok(Some(keys))
+    }
+
     fn entered(&self) -> &[Region] {
         &self.entered
     }
@@ -221,8 +252,8 @@ impl RowSource for HeldRegions<'_> {
         self.replica.row_cache.chance()
     }
 
-    fn stream_block(&self) -> u64 {
-        self.replica.row_cache.stream_block()
+    fn stream_settings(&self) -> StreamSettings {
+        self.replica.row_cache.stream_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

@@ -30,7 +30,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -506,6 +506,9 @@ pub async fn wait<E>(
     };
     let mut ended = pin!(ended);
     let mut pause = AGAIN.0;
+    let period = (waits.retry_after)(&task.call());
+    let next_retry = || OptionFuture::from(period.map(sleep));
+    let mut retry = pin!(next_retry());
     loop {
         let coordinator = current();
         let queues = coordinator.waiters.queues.clone();
@@ -522,6 +525,11 @@ pub async fn wait<E>(
                 biased;
                 end = &mut ended => return Err(end),
                 turn = next_turn(&current, &queues, &mut places) => turn,
+                Some(()) = &mut retry => {
+                    looked = look(current(), task.clone()).await;
+                    retry.set(next_retry());
+                    continue;
+                }
             };
             let Some((place, key)) = turn else { break };
             let call = Call {

@@ -22,7 +22,7 @@ use crate::env::blocking;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::step::{TIMEOUTS, takeover};
+use crate::replication::step::{TIMEOUTS, swap, takeover};
 use crate::replication::{ConnectionWrites, Coordinator, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
@@ -77,7 +77,9 @@ impl Coordinator {
             return Reply::error("ERR REPORT is for commands whose keys lie in one partition")
                 .into();
         }
-        if let ClusterCall::CopyTo { db, .. } | ClusterCall::Move { db, .. } = call
+        if let ClusterCall::CopyTo { db, .. }
+        | ClusterCall::Move { db, .. }
+        | ClusterCall::Swap([_, db]) = call
             && u16::from(db.0) >= self.databases
         {
             return Reply::error(DB_OUT_OF_RANGE).into();
@@ -96,6 +98,7 @@ impl Coordinator {
                 .map(|tally| Reply::Int(tally.keys as i64)),
             ClusterCall::RandomKey => self.random_key(scope, db).await,
             ClusterCall::Flush(which) => return self.flush(scope, which).await,
+            ClusterCall::Swap(dbs) => return Box::pin(swap::run(self, &task, dbs)).await,
             // The task that serves the connection looks and keeps what is seen, or waits.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
                 Ok(Reply::ok())
@@ -305,7 +308,7 @@ impl Coordinator {
     }
 
     /// [`Coordinator::page_here`] at any node.
-    async fn page_at(
+    pub(in crate::replication) async fn page_at(
         self: &Arc<Self>,
         node: NodeId,
         region: Region,

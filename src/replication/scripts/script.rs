@@ -31,7 +31,7 @@ use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch,
 use crate::commands::node::pubsub::News;
 use crate::commands::script_host::single_partition::{self, Around, What};
 use crate::commands::script_host::verify::Caller;
-use crate::commands::scripting::{AboutScripts, NO_SCRIPT, Notice, Script};
+use crate::commands::scripting::{AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Notice, Script};
 use crate::commands::{Answer, Call, CommandError, Session};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
@@ -442,6 +442,13 @@ impl Coordinator {
                 }
                 Reply::Array(known).into()
             }
+            AboutScripts::Show(sha) => match self.scripts.get(&sha) {
+                Some(program) => Reply::Bulk(program.text.clone()).into(),
+                None => match self.text_of(&sha).await {
+                    Reply::Nil => Reply::error(NO_SCRIPT_TO_SHOW).into(),
+                    found => found.into(),
+                },
+            },
             AboutScripts::Flush => self.flush_scripts().await,
             AboutScripts::Kill { function } => self.end_script(function).await,
             AboutScripts::Functions(asked) => self.libraries.about_functions(self, asked).await,

@@ -25,6 +25,7 @@ use crate::base::num::parse_i64;
 use crate::causality::dot::put_dots;
 use crate::causality::{Cell, Dot, KeySummary, Payload};
 use crate::commands::core::errors::SYNTAX;
+use crate::commands::core::handling::Mark;
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
@@ -184,6 +185,13 @@ pub(in crate::replication) fn has_scripts(task: &Task) -> bool {
                 .iter()
                 .any(|(_, args)| script::named(args).is_some())
         })
+}
+
+/// Whether a task is or has a command that uses all keys of some databases.
+pub(in crate::replication) fn uses_all_keys(task: &Task) -> bool {
+    calls_of(task)
+        .iter()
+        .any(|(_, call)| call.spec.has(Mark::UsesAllKeys))
 }
 
 fn exec(call: &Call, draft: &mut Draft) -> Answer {

@@ -174,6 +174,36 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
     }
 }
 
+/// One try at a step whose runner has its locks already, and that uses the keys of these head rows.
+pub(super) async fn run_locked(
+    coordinator: &Arc<Coordinator>,
+    runner: Runner<'_>,
+    task: &Task,
+    heads: BTreeSet<Bytes>,
+) -> Result<Finished, Ended> {
+    let deadline = LockDeadline {
+        at: Instant::now(),
+        is_fixed: true,
+    };
+    let plan = &mut Plan {
+        heads,
+        mode: Mode::Exclusive,
+        waits: false,
+        deadline,
+    };
+    let (home, noted) = (entry::home_of(coordinator, task), Noted::default());
+    Run {
+        coordinator,
+        task,
+        home,
+        plan,
+        runner,
+        noted,
+    }
+    .perform()
+    .await
+}
+
 impl Run<'_> {
     async fn perform(mut self) -> Result<Finished, Ended> {
         let coordinator = self.coordinator;

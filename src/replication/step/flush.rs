@@ -64,12 +64,13 @@ fn is_fenced(coordinator: &Coordinator, view: &ClusterView, region: Region) -> b
         && (need.strict || !view.has_stand_ins(region) || view.reaches_majority(region))
 }
 
-async fn try_to_clear(
-    coordinator: &Arc<Coordinator>,
+/// Locks all keys at the coordinators of these regions. The runner then knows the regions that were ever written.
+pub(super) async fn lock_all(
+    coordinator: &Coordinator,
+    runner: &mut Runner<'_>,
     regions: Vec<Region>,
     deadline: &mut LockDeadline,
-) -> Result<Vec<(Region, Dot)>, Ended> {
-    let mut runner = Runner::new(coordinator, Quorum::PLAIN);
+) -> Result<(), Ended> {
     let mut by_node = BTreeMap::<NodeId, Vec<Region>>::new();
     for region in regions {
         let view = coordinator.view.load();
@@ -97,8 +98,16 @@ async fn try_to_clear(
         .await?;
     runner
         .await_locks(actions(|regions| Action::LockAll { regions }), deadline)
-        .await?;
+        .await
+}
 
+async fn try_to_clear(
+    coordinator: &Arc<Coordinator>,
+    regions: Vec<Region>,
+    deadline: &mut LockDeadline,
+) -> Result<Vec<(Region, Dot)>, Ended> {
+    let mut runner = Runner::new(coordinator, Quorum::PLAIN);
+    lock_all(coordinator, &mut runner, regions, deadline).await?;
     let counts = runner
         .rows
         .regions

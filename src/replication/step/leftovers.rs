@@ -58,7 +58,7 @@ pub fn wait(
 
 fn concern_task(coordinator: &Coordinator, view: &ClusterView, task: &Task) -> bool {
     let (locks, partitions) = (&coordinator.steps.locks, coordinator.replica.partitions());
-    if script::is(task.spec) || transaction::has_scripts(task) {
+    if script::is(task.spec) || transaction::has_scripts(task) || transaction::uses_all_keys(task) {
         return concern(coordinator, view, |_| true) || locks.is_in_use();
     }
     let keys: KeyIds = entry::key_ids(task);

@@ -401,6 +401,11 @@ impl Waiter {
 impl Guard {
     /// Makes sure that it holds all these keys, ahead of their waiters. Fails if another holds one, or one is in doubt.
     pub fn extend(&mut self, keys: &[KeyId]) -> bool {
+        if self.mode == Mode::Everything {
+            return self
+                .locks
+                .with(|table| !keys.iter().any(|key| table.is_doubted(*key)));
+        }
         self.locks.clone().with(|table| {
             let may_go = table.admits(keys, self.mode, |entry| {
                 [0, self.number].contains(&entry.owner)

@@ -16,7 +16,7 @@
 //! | [`across`], [`remote_rows`] | evaluate a step whose keys have several |
 //! | [`runner`], [`participant`] | commit it in two phases |
 //! | [`sloppy`] | keeps it whole where stand-ins replace the owners |
-//! | [`flush`] | `FLUSHDB` as a step |
+//! | [`flush`], [`swap`] | `FLUSHDB` and `SWAPDB` as steps |
 //! | [`ballot`], [`acceptor`] | replicate intents: the coordinator's side, and an owner's |
 //! | [`takeover`] | a new coordinator decides what its predecessors have left open |
 //! | [`verdict`] | any node finds the outcome of a step |
@@ -41,6 +41,7 @@ pub(super) mod resend;
 mod round;
 mod runner;
 pub mod sloppy;
+pub(super) mod swap;
 pub mod takeover;
 pub mod verdict;
 

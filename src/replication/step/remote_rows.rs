@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use crate::base::id::{ActorId, Db, Region, Term};
 use crate::base::rng::Rng;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Dot, Moment, Text};
 use crate::model::compact::CompactLimits;
@@ -58,6 +59,8 @@ pub(super) struct RemoteRows {
     pub regions: BTreeMap<Region, (Term, DotSource)>,
     /// The regions in which the step deletes the expired keys that it meets.
     pub reapable: BTreeSet<Region>,
+    /// The keys of the databases that are locked whole.
+    pub listed: BTreeMap<Db, Vec<Bytes>>,
     pub bytes: usize,
     /// What the last evaluation has missed.
     pub missing: BTreeSet<Query>,
@@ -80,6 +83,7 @@ impl RemoteRows {
             digest_offsets: BTreeMap::new(),
             regions: BTreeMap::new(),
             reapable: BTreeSet::new(),
+            listed: BTreeMap::new(),
             bytes: 0,
             missing: BTreeSet::new(),
             guesses: 0,
@@ -385,12 +389,16 @@ impl RowSource for RemoteRows {
         })
     }
 
+    fn keys_of(&mut self, db: Db, _: usize) -> Result<Option<Vec<Bytes>>, Fault> {
+        Ok(self.listed.get(&db).cloned())
+    }
+
     fn chance(&mut self) -> u64 {
         self.rng.next_u64()
     }
 
-    fn stream_block(&self) -> u64 {
-        self.replica.stream_block()
+    fn stream_settings(&self) -> StreamSettings {
+        self.replica.stream_settings()
     }
 
     fn compact_limits(&self) -> CompactLimits {

@@ -18,9 +18,10 @@ use super::clients::Client;
 use super::{Server, run_id};
 use crate::base::crc64;
 use crate::base::num::parse_u64;
+use crate::base::version::redis_version;
 use crate::commands::core::session::ClientMode;
 use crate::commands::node::follow::Follower;
-use crate::commands::node::info::{OWN_VERSION, REDIS_VERSION};
+use crate::commands::node::info::OWN_VERSION;
 use crate::commands::{Call, Session, find};
 use crate::rdb::write::{END, RdbVersion, functions_payload, put_aux, put_header, put_library};
 use crate::replication::Coordinator;
@@ -267,7 +268,7 @@ impl Sender<'_> {
         summary.version = self.wants.version.unwrap_or(least);
         let mut out = Vec::new();
         put_header(&mut out, summary.version);
-        put_aux(&mut out, "redis-ver", REDIS_VERSION);
+        put_aux(&mut out, "redis-ver", redis_version());
         put_aux(&mut out, "redynamo-ver", OWN_VERSION);
         put_aux(
             &mut out,

@@ -40,9 +40,13 @@ pub struct Redis {
 
 impl Redis {
     pub fn start(words: &[&str]) -> Redis {
+        let program = std::env::var("REDYNAMO_IMPORT_SERVER").unwrap_or("redis-server".into());
+        Redis::start_program(&program, words)
+    }
+
+    pub fn start_program(program: &str, words: &[&str]) -> Redis {
         let ([port], dir) = (free_ports(), tempfile::tempdir().unwrap());
-        let mut command =
-            Command::new(std::env::var("REDYNAMO_IMPORT_SERVER").unwrap_or("redis-server".into()));
+        let mut command = Command::new(program);
         command.args([
             "--port",
             &port.to_string(),

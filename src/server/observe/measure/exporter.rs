@@ -1,8 +1,8 @@
 //! What redis_exporter would show of this node: INFO's own facts, under its names.
 
 use crate::base::id::Db;
+use crate::base::version::redis_version;
 use crate::commands::core::facts::{CommandFacts, Facts};
-use crate::commands::node::info::REDIS_VERSION;
 use crate::metrics::MetricsPage;
 use crate::metrics::redis as r;
 use crate::ring::slot::SLOTS;
@@ -31,7 +31,7 @@ fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
     page.whole(&r::UP, &[], 1);
     page.whole(
         &r::INSTANCE_INFO,
-        &["master", REDIS_VERSION, mode, os, "noeviction", &port],
+        &["master", redis_version(), mode, os, "noeviction", &port],
         1,
     );
     page.whole(&r::UPTIME, &[], facts.server.uptime_s);

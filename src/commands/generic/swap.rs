@@ -1,0 +1,160 @@
+//! `SWAPDB` moves every key of two databases to the other one, in one step.
+//!
+//! Exchanging their numbers instead would take no time. But a database's number is part of its rows, clocks, quorums, backups
+//! and ACL rules, and every command would have to translate it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use crate::base::id::Db;
+use crate::base::kind::Kind;
+use crate::base::limits::{MAX_SWAPPED_BYTES, MAX_SWAPPED_ROWS};
+use crate::base::num::parse_i64;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
+use crate::commands::core::outcome::Obstacle;
+use crate::commands::core::session::{ClientMode, Session};
+use crate::commands::core::spec::ClusterCall;
+use crate::model::look::ExportedElement;
+use crate::model::{Draft, Fault, Image, KeyContents, Look};
+use crate::resp::Reply;
+
+/// The error for databases beyond the limits.
+pub fn too_large() -> CommandError {
+    format!(
+        "ERR SWAPDB moves the data, and takes up to {MAX_SWAPPED_ROWS} keys and elements or {} MB. Use SELECT or MOVE instead",
+        MAX_SWAPPED_BYTES >> 20
+    )
+    .into()
+}
+
+pub(super) fn parse(call: &Call, session: &Session) -> Result<ClusterCall, CommandError> {
+    if session.mode == ClientMode::Cluster {
+        return Err("ERR SWAPDB is not allowed in cluster mode".into());
+    }
+    databases(call).map(ClusterCall::Swap)
+}
+
+/// In ascending order, in which their regions are locked.
+fn databases(call: &Call) -> Result<[Db; 2], CommandError> {
+    let number = |at| parse_i64(call.arg(at)).and_then(|it| i32::try_from(it).ok());
+    let first = number(1).ok_or("ERR invalid first DB index")?;
+    let second = number(2).ok_or("ERR invalid second DB index")?;
+    let db = |number| u8::try_from(number).map(Db).map_err(|_| DB_OUT_OF_RANGE);
+    Ok([db(first.min(second))?, db(first.max(second))?])
+}
+
+pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
+    let dbs = databases(call)?;
+    if !dbs.iter().all(|db| draft.reaches(*db)) {
+        return Err(Obstacle::OtherRegion.into());
+    }
+    if dbs[0] == dbs[1] {
+        return Ok(Reply::ok());
+    }
+    let mut keys = BTreeSet::new();
+    for db in dbs {
+        keys.extend(
+            draft
+                .keys_of(db, MAX_SWAPPED_ROWS)?
+                .ok_or(Obstacle::OtherRegion)?,
+        );
+        if keys.len() > MAX_SWAPPED_ROWS {
+            return Err(too_large());
+        }
+    }
+    let (mut moved, mut answer) = (SwapVolume::default(), Ok(Reply::ok()));
+    for key in keys {
+        match swap_key(draft, dbs, &key, &mut moved) {
+            // Going on asks other nodes for the missing rows of all keys at once.
+            Err(stopped @ CommandError::Fault(Fault::Stopped)) => answer = Err(stopped),
+            swapped => swapped?,
+        }
+    }
+    answer
+}
+
+fn swap_key(
+    draft: &mut Draft,
+    [a, b]: [Db; 2],
+    key: &[u8],
+    moved: &mut SwapVolume,
+) -> Result<(), CommandError> {
+    let [of_a, of_b] =
+        [a, b].map(|db| draft.in_database(db, |draft| TakenKey::take(draft, key, moved)));
+    for (db, taken) in [(b, of_a?), (a, of_b?)] {
+        draft.in_database(db, |draft| taken.put(draft, key))?;
+    }
+    Ok(())
+}
+
+/// How much a swap holds in memory.
+#[derive(Default)]
+pub struct SwapVolume {
+    rows: usize,
+    bytes: usize,
+}
+
+impl SwapVolume {
+    fn add(&mut self, name_bytes: usize, image: Option<&Image>) -> Result<(), CommandError> {
+        let values = image
+            .into_iter()
+            .flat_map(|it| it.siblings.iter().chain([&it.winner]));
+        self.rows += 1;
+        self.bytes += name_bytes + values.map(|(value, _)| value.len()).sum::<usize>();
+        if self.rows > MAX_SWAPPED_ROWS || self.bytes > MAX_SWAPPED_BYTES {
+            return Err(too_large());
+        }
+        Ok(())
+    }
+}
+
+/// All that a key held.
+pub struct TakenKey {
+    holds: KeyContents,
+    image: Option<Image>,
+    elements: Vec<ExportedElement>,
+}
+
+impl TakenKey {
+    /// Reads and removes a key, which may be absent.
+    pub fn take(
+        draft: &mut Draft,
+        key: &[u8],
+        moved: &mut SwapVolume,
+    ) -> Result<TakenKey, CommandError> {
+        let (holds, image, mut elements) = (draft.holds(key)?, draft.image(key)?, Vec::new());
+        if holds.kind().is_some() {
+            moved.add(key.len(), image.as_ref())?;
+        }
+        let mut from = (!holds.parts.is_empty()).then(Bytes::new);
+        while let Some(first) = from {
+            let (page, next) = draft.exported_elements(key, &first)?;
+            page.iter()
+                .try_for_each(|it| moved.add(key.len() + it.name.len(), Some(&it.image)))?;
+            elements.extend(page);
+            from = next;
+        }
+        draft.remove(key)?;
+        Ok(TakenKey {
+            holds,
+            image,
+            elements,
+        })
+    }
+
+    /// Writes it to a key that is absent.
+    pub fn put(self, draft: &mut Draft, key: &[u8]) -> Result<(), Fault> {
+        if self.holds.kind().is_none() {
+            return Ok(());
+        }
+        // Removes what is left of an expired key.
+        draft.begin(key, Kind::Text)?;
+        if let Some(image) = &self.image {
+            draft.put_image(key, image)?;
+        }
+        draft.end_at(key, self.holds.text, self.holds.ends)?;
+        draft.put_exported_elements(key, self.elements)
+    }
+}

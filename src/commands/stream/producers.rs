@@ -1,0 +1,380 @@
+//! Idempotent producers: what `XADD IDMP` remembers, `XCFGSET` and `XIDMPRECORD`.
+//!
+//! | row | content |
+//! |---|---|
+//! | message: producer, name | the id of its entry |
+//! | queue: producer | the numbers of its first place and of its next one |
+//! | place: producer, number | id and name of a message |
+//! | totals | the counts of `XINFO`, and where the next sweep begins |
+//! | window | what `XCFGSET` has set |
+//!
+//! So an `XADD` touches a few rows, whatever the window. A message counts as absent once its time has passed. Its rows go when
+//! its producer adds the next one, or when a new producer sweeps the queues of others.
+
+use std::collections::BTreeSet;
+use std::ops::{ControlFlow, Range};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::group::{MESSAGE_ROW, PLACE_ROW, QUEUE_ROW, SideRow, TOTALS_ROW, WINDOW_ROW, rows_of};
+use super::id::Id;
+use super::opened::{Opened, sides_of};
+use crate::base::codec::{Reader, put_varint};
+use crate::base::kind::Tag;
+use crate::base::stream_settings::IdempotencyWindow;
+use crate::commands::core::call::Call;
+use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
+use crate::model::{Draft, Element, Fault, Look, Span};
+use crate::resp::Reply;
+
+/// How many queues each new producer sweeps. More than one, so that abandoned queues go faster than they come.
+const SWEPT: usize = 3;
+
+/// The producers of an opened stream.
+pub(super) struct Producers<'s> {
+    stream: &'s Opened<'s>,
+    pub window: IdempotencyWindow,
+    pub totals: Totals,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Totals {
+    pub added: u64,
+    pub duplicates: u64,
+    /// The producer at which the next sweep begins.
+    sweep_from: Bytes,
+}
+
+impl<'s> Producers<'s> {
+    pub fn of(look: &mut impl Look, stream: &'s Opened<'s>) -> Result<Self, Fault> {
+        Ok(Producers {
+            stream,
+            window: read_row(look, stream, &[WINDOW_ROW], window_of)?.unwrap_or_default(),
+            totals: read_row(look, stream, &[TOTALS_ROW], totals_of)?.unwrap_or_default(),
+        })
+    }
+
+    /// The entry that a producer has added under this name, if it is within the window.
+    pub fn find(
+        &self,
+        look: &mut impl Look,
+        producer: &[u8],
+        name: &[u8],
+    ) -> Result<Option<Id>, Fault> {
+        let id = read_row(look, self.stream, &message_row(producer, name), message_of)?;
+        Ok(id.filter(|id| is_recent(*id, self.window, look.now())))
+    }
+
+    /// Remembers a message that [`Producers::find`] does not know.
+    pub fn record(
+        &mut self,
+        draft: &mut Draft,
+        producer: &[u8],
+        name: &[u8],
+        id: Id,
+    ) -> Result<(), Fault> {
+        let known = read_row(draft, self.stream, &queue_row(producer), queue_of)?;
+        if known.is_none() {
+            self.sweep(draft)?;
+        }
+        let places = known.unwrap_or_default();
+        let mut data = Vec::new();
+        id.put(&mut data);
+        self.put(
+            draft,
+            &place_row(producer, places.end),
+            [&data[..], name].concat(),
+        )?;
+        self.put(draft, &message_row(producer, name), data)?;
+        let left =
+            self.forget_oldest(draft, producer, places.start..places.end.saturating_add(1))?;
+        self.put_queue(draft, producer, left)?;
+        self.totals.added = self.totals.added.saturating_add(1);
+        self.put_totals(draft)
+    }
+
+    pub fn put_totals(&self, draft: &mut Draft) -> Result<(), Fault> {
+        let mut data = pair(self.totals.added, self.totals.duplicates);
+        data.extend_from_slice(&self.totals.sweep_from);
+        self.put(draft, &[TOTALS_ROW], data)
+    }
+
+    /// How many producers have messages within the window, and how many such messages there are.
+    pub fn count(&self, look: &mut impl Look) -> Result<(u64, u64), Fault> {
+        let (mut producers, mut messages, now) = (BTreeSet::new(), 0, look.now());
+        self.stream
+            .beside(look, Tag::STREAM_SIDE, &[MESSAGE_ROW], Id::MIN, |_, row| {
+                if let SideRow::Message { producer, .. } = SideRow::parse(&row.name)?
+                    && is_recent(message_of(row, now)?, self.window, now)
+                {
+                    producers.insert(producer);
+                    messages += 1;
+                }
+                Ok(ControlFlow::Continue(()))
+            })?;
+        Ok((producers.len() as u64, messages))
+    }
+
+    /// Removes the messages at the front of a queue that are beyond the window. Returns the places that are left.
+    fn forget_oldest(
+        &self,
+        draft: &mut Draft,
+        producer: &[u8],
+        mut places: Range<u64>,
+    ) -> Result<Range<u64>, Fault> {
+        while !places.is_empty() {
+            let place = place_row(producer, places.start);
+            // Each side of a network partition may have filled the place.
+            let messages = self
+                .stream
+                .sides(draft, &place, |it| Ok((Id::read(it)?, it.rest())))?;
+            if messages.is_empty() {
+                places.start = self.next_place(draft, producer, &places)?;
+                continue;
+            }
+            let has_recent = messages
+                .iter()
+                .any(|(_, (id, _))| is_recent(*id, self.window, draft.now()));
+            if has_recent && places.end - places.start <= self.window.size {
+                break;
+            }
+            for (_, (id, name)) in messages {
+                let row = message_row(producer, &name);
+                // The name may have been used again since.
+                if read_row(draft, self.stream, &row, message_of)? == Some(id) {
+                    self.remove(draft, &row)?;
+                }
+            }
+            self.remove(draft, &place)?;
+            places.start += 1;
+        }
+        Ok(places)
+    }
+
+    /// Skips a gap at the front of a queue. It may be wide, if one side of a network partition has begun the queue anew.
+    fn next_place(
+        &self,
+        draft: &mut Draft,
+        producer: &[u8],
+        places: &Range<u64>,
+    ) -> Result<u64, Fault> {
+        let (mut next, rows) = (places.end, rows_of(PLACE_ROW, producer));
+        self.stream
+            .beside(draft, Tag::STREAM_SIDE, &rows, Id::MIN, |name, _| {
+                let number = name.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
+                if number <= places.start {
+                    return Ok(ControlFlow::Continue(()));
+                }
+                next = next.min(number);
+                Ok(ControlFlow::Break(()))
+            })?;
+        Ok(next)
+    }
+
+    /// Removes the expired messages of the next few producers.
+    fn sweep(&mut self, draft: &mut Draft) -> Result<(), Fault> {
+        let from = queue_row(&self.totals.sweep_from);
+        let span = Span {
+            from: &from,
+            to: Some(&[QUEUE_ROW + 1]),
+        };
+        let (rows, next) = draft.page_of(
+            self.stream.key,
+            self.stream.held,
+            Tag::STREAM_SIDE,
+            span,
+            SWEPT,
+        )?;
+        let producer_of = |name: &[u8]| Bytes::copy_from_slice(name.get(1..).unwrap_or_default());
+        for row in rows {
+            let (producer, places) = (producer_of(&row.name), queue_of(&row, draft.now())?);
+            let left = self.forget_oldest(draft, &producer, places.clone())?;
+            if left != places {
+                self.put_queue(draft, &producer, left)?;
+            }
+        }
+        self.totals.sweep_from = next.as_deref().map(producer_of).unwrap_or_default();
+        Ok(())
+    }
+
+    fn put_queue(
+        &self,
+        draft: &mut Draft,
+        producer: &[u8],
+        places: Range<u64>,
+    ) -> Result<(), Fault> {
+        if places.is_empty() {
+            self.remove(draft, &queue_row(producer))
+        } else {
+            self.put(draft, &queue_row(producer), pair(places.start, places.end))
+        }
+    }
+
+    fn put(&self, draft: &mut Draft, row: &[u8], data: Vec<u8>) -> Result<(), Fault> {
+        draft.put_beside(self.stream.key, Tag::STREAM_SIDE, row, data.into())
+    }
+
+    fn remove(&self, draft: &mut Draft, row: &[u8]) -> Result<(), Fault> {
+        draft.remove_beside(self.stream.key, Tag::STREAM_SIDE, row)
+    }
+}
+
+fn queue_row(producer: &[u8]) -> Vec<u8> {
+    [&[QUEUE_ROW], producer].concat()
+}
+
+fn place_row(producer: &[u8], number: u64) -> Vec<u8> {
+    [&rows_of(PLACE_ROW, producer)[..], &number.to_be_bytes()].concat()
+}
+
+fn message_row(producer: &[u8], name: &[u8]) -> Vec<u8> {
+    [&rows_of(MESSAGE_ROW, producer)[..], name].concat()
+}
+
+fn read_row<T>(
+    look: &mut impl Look,
+    stream: &Opened,
+    name: &[u8],
+    decode: fn(&Element, u64) -> Result<T, Fault>,
+) -> Result<Option<T>, Fault> {
+    let row = look.beside(stream.key, stream.held, Tag::STREAM_SIDE, name)?;
+    row.map(|row| decode(&row, look.now())).transpose()
+}
+
+fn pair(first: u64, second: u64) -> Vec<u8> {
+    let mut data = Vec::new();
+    put_varint(&mut data, first);
+    put_varint(&mut data, second);
+    data
+}
+
+/// The two numbers with which each version of a row begins, and the rest of it.
+fn pairs_of(row: &Element, now: u64) -> Result<impl Iterator<Item = (u64, u64, Bytes)>, Fault> {
+    let sides = sides_of(row, now, |it: &mut Reader| {
+        Ok((it.varint()?, it.varint()?, it.rest()))
+    })?;
+    Ok(sides.into_iter().map(|(_, side)| side))
+}
+
+/// Of concurrent windows, the longer time and the greater size hold.
+pub(super) fn window_of(row: &Element, now: u64) -> Result<IdempotencyWindow, Fault> {
+    let (seconds, size) = pairs_of(row, now)?.fold((1, 1), |(a, b), it| (it.0.max(a), it.1.max(b)));
+    Ok(IdempotencyWindow { seconds, size })
+}
+
+pub(super) fn totals_of(row: &Element, now: u64) -> Result<Totals, Fault> {
+    let (added, duplicates, sweep_from) = pairs_of(row, now)?.max().unwrap_or_default();
+    Ok(Totals {
+        added,
+        duplicates,
+        sweep_from,
+    })
+}
+
+fn queue_of(row: &Element, now: u64) -> Result<Range<u64>, Fault> {
+    let sides = pairs_of(row, now)?.map(|(start, end, _)| start..end);
+    Ok(sides
+        .reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+        .unwrap_or_default())
+}
+
+pub(super) fn message_of(row: &Element, now: u64) -> Result<Id, Fault> {
+    let ids = sides_of(row, now, Id::read)?.into_iter().map(|(_, id)| id);
+    Ok(ids.max().unwrap_or_default())
+}
+
+pub(super) fn is_recent(id: Id, window: IdempotencyWindow, now: u64) -> bool {
+    id.ms().saturating_add(window.seconds.saturating_mul(1000)) > now
+}
+
+/// The name that `IDMPAUTO` gives a message, whatever the order of its fields. It equals that of Redis, whose files have it.
+pub fn automatic_name(fields: &[Bytes]) -> Bytes {
+    let (mut sums, mut parity) = ([0u64; 2], 0u128);
+    let halves = |hash: u128| [hash as u64, (hash >> 64) as u64];
+    for [field, value] in fields.as_chunks::<2>().0 {
+        let mut hasher = Xxh3::new();
+        hasher.update(field);
+        hasher.update(&(field.len() as u64).to_le_bytes());
+        hasher.update(value);
+        let hash = hasher.digest128();
+        sums = [0, 1].map(|at| sums[at].wrapping_add(halves(hash)[at]));
+        parity ^= hash;
+    }
+    let half = |at: usize| (sums[at] ^ halves(parity)[1 - at].rotate_left(1)).to_le_bytes();
+    [half(0), half(1)].concat().into()
+}
+
+pub(super) fn xcfgset(call: &Call, draft: &mut Draft) -> Answer {
+    let stream = Opened::change(draft, call.arg(1))?.ok_or(NO_SUCH_KEY)?;
+    let (mut seconds, mut size, mut rest) = (None, None, call.cursor(2));
+    if rest.rest().is_empty() {
+        return Err("ERR At least one parameter must be specified".into());
+    }
+    while rest.rest().len() > 1 {
+        let (name, value, range, unit) = if rest.take("IDMP-DURATION") {
+            (
+                "IDMP-DURATION",
+                &mut seconds,
+                IdempotencyWindow::SECONDS,
+                "seconds",
+            )
+        } else if rest.take("IDMP-MAXSIZE") {
+            (
+                "IDMP-MAXSIZE",
+                &mut size,
+                IdempotencyWindow::SIZES,
+                "entries",
+            )
+        } else {
+            return Err(SYNTAX.into());
+        };
+        if value.is_some() {
+            return Err(format!("ERR {name} specified multiple times").into());
+        }
+        *value = u64::try_from(rest.expect_int()?)
+            .ok()
+            .filter(|it| range.contains(it));
+        if value.is_none() {
+            return Err(format!("ERR {name} must be between 1 and {} {unit}", range.end()).into());
+        }
+    }
+    rest.finish()?;
+    let before = Producers::of(draft, &stream)?.window;
+    let window = IdempotencyWindow {
+        seconds: seconds.unwrap_or(before.seconds),
+        size: size.unwrap_or(before.size),
+    };
+    if window != before {
+        stream.put_window(draft, window)?;
+        for rows in [QUEUE_ROW, PLACE_ROW, MESSAGE_ROW] {
+            stream.remove_rows(draft, &[rows])?;
+        }
+    }
+    Ok(Reply::ok())
+}
+
+pub(super) fn xidmprecord(call: &Call, draft: &mut Draft) -> Answer {
+    let (producer, name, id) = (call.arg(2), call.arg(3), Id::parse(call.arg(4), 0)?);
+    if producer.is_empty() {
+        return Err("ERR producer ID must be non-empty".into());
+    }
+    if name.is_empty() {
+        return Err("ERR idempotent ID must be non-empty".into());
+    }
+    let stream = Opened::change(draft, call.arg(1))?.ok_or(NO_SUCH_KEY)?;
+    stream
+        .entry(draft, id)?
+        .ok_or("ERR No such message in stream")?;
+    let mut producers = Producers::of(draft, &stream)?;
+    match producers.find(draft, producer, name)? {
+        None => producers.record(draft, producer, name, id)?,
+        Some(known) if known == id => {}
+        Some(_) => {
+            return Err(
+                "ERR IID already exists for this producer with a different stream ID".into(),
+            );
+        }
+    }
+    Ok(Reply::ok())
+}

@@ -1,0 +1,90 @@
+//! `SWAPDB` in a cluster: it locks as a [flush](super::flush) does, lists the keys, and then is a step
+//! [across coordinators](super::across).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use tokio::time::Instant;
+
+use super::entry::{LOCKED, NO_TAKEOVER};
+use super::runner::{Ended, LockDeadline, Runner};
+use super::{TIMEOUTS, across, flush, is_overdue};
+use crate::base::id::{Db, Region};
+use crate::base::limits::MAX_SWAPPED_ROWS;
+use crate::commands::CommandError;
+use crate::commands::generic::swap::too_large;
+use crate::model::{Fault, RowKey};
+use crate::replication::{Coordinator, Finished, Task};
+
+/// How many regions are listed at once, and how many keys of each.
+const LISTED_AT_ONCE: (usize, u32) = (32, 1_000);
+
+/// Runs the `task` that swaps these databases.
+pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> Finished {
+    // A single node has tried it as one of its own steps.
+    if coordinator.view.load().is_sole_everywhere() {
+        return CommandError::from(Fault::NoMemory).into();
+    }
+    let mut deadline = LockDeadline {
+        at: Instant::now() + coordinator.timeout * TIMEOUTS * 3,
+        is_fixed: false,
+    };
+    while coordinator.view.load().has_steps() {
+        let why = match try_to_swap(coordinator, task, dbs, &mut deadline).await {
+            Ok(finished) => return finished,
+            Err(Ended::With(finished)) => return *finished,
+            Err(Ended::Contended) => LOCKED,
+            Err(Ended::Aborted) => NO_TAKEOVER,
+        };
+        if is_overdue(coordinator, deadline.at) {
+            return Finished::not_done(why);
+        }
+        coordinator.terms.step_back(4).await;
+    }
+    Finished::not_done("SWAPDB needs all members to be newer than 0.2.0")
+}
+
+async fn try_to_swap(
+    coordinator: &Arc<Coordinator>,
+    task: &Task,
+    dbs: [Db; 2],
+    deadline: &mut LockDeadline,
+) -> Result<Finished, Ended> {
+    let mut runner = Runner::new(coordinator, task.quorum);
+    let partitions = coordinator.replica.partitions();
+    let regions: Vec<Region> = partitions
+        .iter()
+        .flat_map(|partition| dbs.map(|db| Region { db, partition }))
+        .collect();
+    flush::lock_all(coordinator, &mut runner, regions, deadline).await?;
+
+    runner.rows.listed.extend(dbs.map(|db| (db, Vec::new())));
+    let written = runner
+        .coordinators
+        .iter()
+        .filter(|(region, _)| runner.rows.regions.contains_key(region));
+    let mut unlisted: Vec<_> = written.map(|(region, node)| (*node, *region, 0)).collect();
+    let mut heads = BTreeSet::new();
+    while !unlisted.is_empty() {
+        let asked = unlisted.split_off(unlisted.len().saturating_sub(LISTED_AT_ONCE.0));
+        let pages: Vec<_> = asked
+            .iter()
+            .map(|&(node, region, from)| {
+                coordinator.page_at(node, region, from, (LISTED_AT_ONCE.1, None))
+            })
+            .collect();
+        let pages = try_join_all(pages).await.map_err(|_| Ended::Aborted)?;
+        for ((node, region, _), (keys, next)) in asked.into_iter().zip(pages) {
+            unlisted.extend(next.map(|from| (node, region, from)));
+            for (_, key) in keys {
+                heads.extend(dbs.map(|db| RowKey::head(db, &key)));
+                runner.rows.listed.entry(region.db).or_default().push(key);
+            }
+        }
+        if heads.len() > dbs.len() * MAX_SWAPPED_ROWS {
+            return Err(too_large().into());
+        }
+    }
+    across::run_locked(coordinator, runner, task, heads).await
+}
