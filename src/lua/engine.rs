@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
@@ -202,7 +201,7 @@ impl Weighter<Bytes, Compiled> for BySize {
 
 impl Engine {
     fn new() -> mlua::Result<Engine> {
-        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
+        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let json = Json::default();
         let watch = Rc::<Watch>::default();
@@ -531,11 +530,10 @@ fn native(
     native.raw_set("version", version::redis_version())?;
     native.raw_set("version_number", version::redis_version_number())?;
     native.raw_set("is_7_2", version::is_7_2())?;
-    let made = Instant::now();
-    native.raw_set(
-        "clock",
-        lua.create_function(move |_, ()| Ok(made.elapsed().as_secs_f64()))?,
-    )?;
+    // Only this function of the library is kept.
+    let os: Table = lua.globals().raw_get("os")?;
+    native.raw_set("clock", os.raw_get::<Function>("clock")?)?;
+    os.clear()?;
     native.raw_set("json_array", Json::array_metatable(lua)?)?;
     let sha1 = lua.create_function(|lua, text: Value| {
         let text = lua.coerce_string(text)?;

@@ -12,6 +12,7 @@ use super::id::{ID_BYTES, Id};
 use super::log::Log;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::ActorId;
+use crate::base::version;
 use crate::model::Fault;
 use crate::model::summarize::{PENDING_ROW, put_name};
 
@@ -197,9 +198,11 @@ impl ConsumerGroup {
 
     /// An entry was delivered, or passed over: the next behind `last`. `len` is that of the stream.
     pub fn advance(&mut self, id: Id, log: &Log, len: u64) {
+        // Redis 7.2 overlooks a deleted entry just before this one, and then counts too few.
+        let from = if version::is_7_2() { id } else { self.last };
         self.read = match self.read {
             // Before the first entry that is there it may have been told anything.
-            Some(read) if self.last >= log.first && !log.has_gap_behind(id, len) => {
+            Some(read) if self.last >= log.first && !log.has_gap_behind(from, len) => {
                 Some(read.saturating_add(1))
             }
             _ => log
