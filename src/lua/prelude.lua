@@ -31,6 +31,7 @@ local function with(fields, library)
 end
 local function json(functions) return with({ null = native.null, _NAME = 'cjson', _VERSION = '2.1.0' }, functions) end
 local cjson = json(native.json)
+if native.is_7_2 then cjson.decode_array_with_array_mt = nil end
 guard({ __is_cjson_array = true }, native.json_array)
 -- Another one, with settings of its own.
 function cjson.new() return json(native.new_json()) end

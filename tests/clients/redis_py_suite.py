@@ -27,8 +27,10 @@ VERSION = "8.2.1"
 PORT = 6379
 SHARE = 0.99
 # The files about a standalone server and the blocking client.
-FILES = """cache command_metadata command_parser commands connection_pool encoding function hash keyspace_notifications lock
-monitor multiprocessing pipeline pubsub scripting""".split()
+FILES = [
+    "cache", "command_metadata", "command_parser", "commands", "connection_pool", "encoding", "function", "hash",
+    "keyspace_notifications", "lock", "monitor", "multiprocessing", "pipeline", "pubsub", "scripting",
+]
 MODULES = ["tests/test_json.py", "tests/test_bloom.py", "-k", "test_json or test_bf_"]
 CORE = [
     *(f"tests/test_{name}.py" for name in FILES),
