@@ -170,7 +170,7 @@ pub fn may_change_nothing(spec: &Spec) -> bool {
 /// Whether a command that [may change nothing](may_change_nothing) has left this key as it was.
 pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
-        !super::stream::has_lost_entries(became, now)
+        !super::stream::has_changed_entries(became)
     } else {
         became.looks_as_before(now)
     }
@@ -282,7 +282,8 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(Events::Moves(_, to)) => add(Classes::GENERIC, to.into()),
                 Some(Events::Expiry) if expires => add(Classes::GENERIC, word(b"expire")),
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
-                Some(Events::Inner | Events::StoringInner | Events::Fields(_) | Events::Evicts) => {}
+                Some(Events::Inner | Events::StoringInner | Events::Fields(_) | Events::Evicts) => {
+                }
                 _ if spec.has(Mark::MayAddNothing) && became.looks_as_before(now) => {}
                 Some(
                     Events::Writes(_)

@@ -13,6 +13,7 @@ use super::types::{
 };
 use super::value::SettingKind;
 use crate::base::eviction::{EvictionPolicy, EvictionRules, MaxData};
+use crate::base::stream_settings::{IdempotencyWindow, StreamSettings};
 use crate::model::compact::{CompactLimits, Listpack};
 
 /// The peer port of a node whose `port` is Redis' 6379.
@@ -153,6 +154,8 @@ pub struct Config {
     pub tracked_keys: usize,
     /// Whether the costly assertions run too.
     pub check_invariants: bool,
+    /// Whether `redis-version` is 7.2.
+    pub announces_7_2: bool,
     /// How long a node that stops waits for clients that it told to go elsewhere.
     pub shutdown_timeout: Duration,
     /// How long a command takes that belongs into the slow log; `None`: none does.
@@ -165,8 +168,8 @@ pub struct Config {
     pub trace_one_in: u64,
     /// How many commands the slow log keeps.
     pub slowlog_max_len: usize,
-    /// How many entries of a stream go at a time where a trimming allows that; 0: not bounded by their number.
-    pub stream_block: u64,
+    /// The settings of streams.
+    pub stream_settings: StreamSettings,
     /// Up to which sizes collections count as compact.
     pub compact_limits: CompactLimits,
     /// When keys are evicted, and which.
@@ -309,6 +312,7 @@ impl Config {
             busy_reply_threshold: values.number("busy-reply-threshold")?,
             script_timeout_ms: values.number("script-timeout-ms")?,
             tracked_keys: values.number("tracking-table-max-keys")?,
+            announces_7_2: values.named("redis-version") == "7.2",
             check_invariants: values.yes("check-invariants"),
             shutdown_timeout: Duration::from_secs(values.number("shutdown-timeout")?),
             slowlog_slower_than: u64::try_from(values.number::<i64>("slowlog-log-slower-than")?)
@@ -318,7 +322,13 @@ impl Config {
             trace_collector: values.optional("trace-collector"),
             trace_one_in: values.number("trace-one-in")?,
             slowlog_max_len: values.number("slowlog-max-len")?,
-            stream_block: values.number("stream-node-max-entries")?,
+            stream_settings: StreamSettings {
+                block: values.number("stream-node-max-entries")?,
+                window: IdempotencyWindow {
+                    seconds: values.number("stream-idmp-duration")?,
+                    size: values.number("stream-idmp-maxsize")?,
+                },
+            },
             compact_limits: compact_limits(values)?,
             eviction: EvictionRules {
                 policy: EvictionPolicy::named(values.named("maxmemory-policy")),

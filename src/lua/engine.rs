@@ -14,11 +14,11 @@ use super::json::Json;
 use super::random::Random;
 use super::values::{arguments, from_reply, most_taken, number, strings, to_reply};
 use super::{
-    Called, OUTGROWN, Overseer, Program, REDIS_VERSION, Raised, ScriptHost, ScriptInput, bits,
-    msgpack, structs,
+    Called, OUTGROWN, Overseer, Program, Raised, ScriptHost, ScriptInput, bits, msgpack, structs,
 };
 use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::sha1::sha1_hex;
+use crate::base::version;
 use crate::resp::{Protocol, Reply};
 
 /// Bytes that an interpreter may take: more is "not enough memory" to its script.
@@ -201,7 +201,7 @@ impl Weighter<Bytes, Compiled> for BySize {
 
 impl Engine {
     fn new() -> mlua::Result<Engine> {
-        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
+        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let json = Json::default();
         let watch = Rc::<Watch>::default();
@@ -539,8 +539,14 @@ fn native(
     native.raw_set("struct", structs::functions(lua)?)?;
     native.raw_set("bit", bits::functions(lua)?)?;
     native.raw_set("null", Value::NULL)?;
-    native.raw_set("version", REDIS_VERSION.0)?;
-    native.raw_set("version_number", REDIS_VERSION.1)?;
+    native.raw_set("version", version::redis_version())?;
+    native.raw_set("version_number", version::redis_version_number())?;
+    native.raw_set("is_7_2", version::is_7_2())?;
+    // Only this function of the library is kept.
+    let os: Table = lua.globals().raw_get("os")?;
+    native.raw_set("clock", os.raw_get::<Function>("clock")?)?;
+    os.clear()?;
+    native.raw_set("json_array", Json::array_metatable(lua)?)?;
     let sha1 = lua.create_function(|lua, text: Value| {
         let text = lua.coerce_string(text)?;
         Ok(sha1_hex(

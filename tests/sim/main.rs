@@ -51,6 +51,7 @@ mod sloppy_steps;
 mod slow;
 mod streams;
 mod succession;
+mod swap;
 mod takeover;
 mod terms;
 mod traffic;

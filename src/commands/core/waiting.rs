@@ -30,6 +30,8 @@ pub struct Waits {
     /// For a command that may find nothing in a key of that type: a hash of what it asks for. When one client finds nothing, others
     /// with the same hash are not woken.
     pub question: Option<fn(&Call) -> u128>,
+    /// After how long to try again although no key has changed, if time alone can give the command data.
+    pub retry_after: fn(&Call) -> Option<Duration>,
     /// Builds the command to retry for the one key that became ready.
     pub alone: fn(&Call, usize) -> Arguments,
 }

@@ -150,6 +150,7 @@ fn bounded_items(
             }
             Item::Chunk { data, .. } => data.len(),
             Item::Pending { .. } => group + consumer,
+            Item::Message { producer, name, .. } => 2 * (producer.len() + name.len()),
             _ => 0,
         };
         room = room

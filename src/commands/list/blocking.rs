@@ -71,6 +71,7 @@ pub(super) const BLMPOP: Spec = write(
     keys: |call| counted_keys_after_timeout(call.args),
     kind: Some(Kind::List),
     question: None,
+    retry_after: |_| None,
     alone: |call, at| {
         let keys = counted_keys_after_timeout(call.args).len();
         with_arguments(
@@ -129,6 +130,7 @@ const FOR_ANY: &Waits = &Waits {
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::List),
     question: None,
+    retry_after: |_| None,
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
 };
 
@@ -138,6 +140,7 @@ pub(super) const NEVER: &Waits = &Waits {
     keys: |call| counted_keys(call.args),
     kind: Some(Kind::List),
     question: None,
+    retry_after: |_| None,
     alone: |call, at| {
         let keys = counted_keys(call.args).len();
         with_arguments(
@@ -157,6 +160,7 @@ const FOR_SOURCE: &Waits = &Waits {
     keys: |_| vec![1],
     kind: Some(Kind::List),
     question: None,
+    retry_after: |_| None,
     alone: |call, _| -> Arguments { call.args.iter().cloned().collect() },
 };
 

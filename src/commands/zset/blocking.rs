@@ -70,6 +70,7 @@ pub(super) const BZMPOP: Spec = write(
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
     question: None,
+    retry_after: |_| None,
     alone: |call, at| counted_alone(call, 2, at),
 })
 .events(Events::Computed(super::mpop_events))
@@ -81,6 +82,7 @@ pub(super) const NEVER: &Waits = &Waits {
     keys: |call| call.spec.keys.positions(call.args),
     kind: Some(Kind::Zset),
     question: None,
+    retry_after: |_| None,
     alone: |call, at| counted_alone(call, 1, at),
 };
 
@@ -97,6 +99,7 @@ const FOR_ANY: &Waits = &Waits {
     keys: |call| (1..call.args.len() - 1).collect(),
     kind: Some(Kind::Zset),
     question: None,
+    retry_after: |_| None,
     alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
 };
 

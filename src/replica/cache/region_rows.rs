@@ -14,6 +14,7 @@ use super::row_cache::{RowCache, read_stored, unpack, without_hidden};
 use crate::base::budget::Budget;
 use crate::base::id::Db;
 use crate::base::kind::Kind;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::model::compact::CompactLimits;
@@ -205,8 +206,8 @@ impl RowSource for RegionRows<'_> {
         self.cache.access_stats().restore(db, key, now, usage);
     }
 
-    fn stream_block(&self) -> u64 {
-        self.cache.stream_block()
+    fn stream_settings(&self) -> StreamSettings {
+        self.cache.stream_settings()
     }
 
     fn allows_module_types(&self) -> bool {

@@ -35,6 +35,7 @@ use super::row_table::{CachedKey, RowTable, Uncommitted};
 use crate::base::codec::Reader;
 use crate::base::lanes::Lanes;
 use crate::base::scratch;
+use crate::base::stream_settings::StreamSettings;
 use crate::causality::{Cell, Clock};
 use crate::metrics::COUNTS_ANYTHING;
 use crate::model::compact::CompactLimits;
@@ -59,8 +60,7 @@ pub struct RowCache {
     draws: AtomicU64,
     /// When and how often keys were used.
     access_stats: AccessStats,
-    /// How many entries of a stream go at a time, as it is set.
-    stream_block: AtomicU64,
+    stream_settings: RwLock<StreamSettings>,
     compact_limits: RwLock<CompactLimits>,
     allows_module_types: AtomicBool,
 }
@@ -132,7 +132,7 @@ impl RowCache {
             misses: AtomicU64::new(0),
             draws: AtomicU64::new(0),
             access_stats: AccessStats::default(),
-            stream_block: AtomicU64::new(100),
+            stream_settings: RwLock::default(),
             compact_limits: RwLock::default(),
             allows_module_types: AtomicBool::new(true),
         }
@@ -143,9 +143,9 @@ impl RowCache {
         &self.access_stats
     }
 
-    /// Sets how many stream entries an approximate trim removes at a time.
-    pub fn set_stream_block(&self, entries: u64) {
-        self.stream_block.store(entries, Ordering::Relaxed);
+    /// Changes the settings of streams.
+    pub fn set_stream_settings(&self, settings: StreamSettings) {
+        *self.stream_settings.write() = settings;
     }
 
     /// Sets up to which sizes collections count as compact.
@@ -153,9 +153,9 @@ impl RowCache {
         *self.compact_limits.write() = limits;
     }
 
-    /// See [`RowSource::stream_block`](crate::model::RowSource::stream_block).
-    pub fn stream_block(&self) -> u64 {
-        self.stream_block.load(Ordering::Relaxed)
+    /// See [`RowSource::stream_settings`](crate::model::RowSource::stream_settings).
+    pub fn stream_settings(&self) -> StreamSettings {
+        *self.stream_settings.read()
     }
 
     /// Sets whether all members can store JSON documents and Bloom filters.

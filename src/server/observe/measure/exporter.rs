@@ -1,8 +1,8 @@
 //! What redis_exporter would show of this node: INFO's own facts, under its names.
 
 use crate::base::id::Db;
+use crate::base::version::redis_version;
 use crate::commands::core::facts::{CommandFacts, Facts};
-use crate::commands::node::info::REDIS_VERSION;
 use crate::metrics::MetricsPage;
 use crate::metrics::redis as r;
 use crate::ring::slot::SLOTS;
@@ -33,7 +33,7 @@ fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
         &r::INSTANCE_INFO,
         &[
             "master",
-            REDIS_VERSION,
+            redis_version(),
             mode,
             os,
             facts.eviction.policy_name(),
