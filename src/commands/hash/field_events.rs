@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use smallvec::smallvec;
 
+use crate::base::num::parse_i64;
 use crate::commands::core::call::Call;
 use crate::commands::core::notify::{Events, FieldEvents};
 use crate::model::Became;
@@ -29,7 +30,10 @@ fn named(event: &'static str, call: &Call) -> FieldEvents {
 pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
     let is = |arg: &Bytes, word: &str| arg.eq_ignore_ascii_case(word.as_bytes());
     let mut rest = call.args.iter().skip(2);
-    let options: Vec<&Bytes> = rest.by_ref().take_while(|arg| !is(arg, "FIELDS")).collect();
+    let mut options: Vec<&Bytes> = rest.by_ref().take_while(|arg| !is(arg, "FIELDS")).collect();
+    let count = rest.next().and_then(|count| parse_i64(count)).unwrap_or(0);
+    let named: Vec<&Bytes> = rest.by_ref().take(count as usize).collect();
+    options.extend(rest);
     let has = |word: &str| options.iter().any(|arg| is(arg, word));
     let changed = became.changed_fields(now);
     smallvec![if has("PERSIST") {
@@ -40,7 +44,7 @@ pub(super) fn of_expiry(call: &Call, became: &Became, now: u64) -> FieldEvents {
         ("hexpire", changed)
     } else {
         let changed = BTreeSet::from_iter(changed);
-        let named = rest.skip(1).filter(|field| changed.contains(*field));
+        let named = named.into_iter().filter(|field| changed.contains(*field));
         ("hexpire", named.cloned().collect())
     }]
 }
