@@ -5,6 +5,7 @@ use std::io::{Error, ErrorKind};
 use super::Refusal;
 use super::survey::Entrance;
 use crate::config::{Config, ConfigError, Origin};
+use crate::tls::certificate_refusal;
 
 /// A wrong setting, with the `topic` of `redynamo help` that explains it. An error in a file keeps the form that Redis gives it.
 pub(super) fn wrong_setting(error: &ConfigError, topic: &str) -> String {
@@ -82,5 +83,6 @@ pub(super) fn with_cure(entrance: &Entrance, error: Error) -> Error {
         ),
         _ => return error,
     };
-    Error::new(kind, format!("{error}; {cure}"))
+    let cause = certificate_refusal(&error).unwrap_or_else(|| error.to_string());
+    Error::new(kind, format!("{cause}; {cure}"))
 }

@@ -228,7 +228,8 @@ fn explain_tls(error: Error) -> Error {
         .and_then(|inner| inner.downcast_ref::<rustls::Error>())
     {
         Some(why) => refusal(&format!(
-            "TLS failed ({why}): both sides need tls-cluster, and trust each other's authority"
+            "TLS failed ({}): both sides need tls-cluster, and trust each other's authority",
+            crate::tls::describe(why)
         )),
         None => error,
     }

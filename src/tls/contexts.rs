@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache, StoresServerSessions};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ALL_VERSIONS, ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
 use webpki::KeyUsage;
 
 use super::trust::Trust;
-use super::{Party, TlsError, files, suites};
+use super::{Party, TlsError, defect, files, suites};
 use crate::config::{KeyFiles, Requirement, TlsConfig};
 
 /// The rustls configurations of a node, one for each kind of connection.
@@ -103,17 +103,23 @@ pub fn for_source(
     authority: Option<&Path>,
     own: Option<&KeyFiles>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(suites::provider()))
-        .with_protocol_versions(ALL_VERSIONS)?;
-    let builder = if let Some(file) = authority {
-        builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Trust::new(files::certificates(file)?)))
-    } else {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        builder.with_root_certificates(roots)
+    let trust = match authority {
+        Some(file) => Trust::new(files::certificates(file)?),
+        None => Trust::new(rustls_native_certs::load_native_certs().certs).checking_name(),
     };
+    for_other_service(trust, own)
+}
+
+/// The client configuration for HTTPS: the server's certificate must name its host.
+pub fn for_https(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<ClientConfig>, TlsError> {
+    for_other_service(Trust::new(trusted).checking_name(), None)
+}
+
+fn for_other_service(trust: Trust, own: Option<&KeyFiles>) -> Result<Arc<ClientConfig>, TlsError> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(suites::provider()))
+        .with_protocol_versions(ALL_VERSIONS)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(trust));
     Ok(Arc::new(match own.map(files::identity).transpose()? {
         Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
         None => builder.with_no_client_auth(),
@@ -135,6 +141,7 @@ fn check_own(
             Ok(())
         }
         Err(why) => {
+            let why = defect::describe(&why);
             let needs =
                 "tls-cluster needs one of the trusted authority, for use by servers and by clients";
             Err(files::wrong(

@@ -8,9 +8,12 @@
 //! `files` reads certificates and keys, `trust` judges the other side's, `suites` reads OpenSSL's names, and [`authority`]
 //! makes certificates for trying things out.
 
+mod algorithms;
 pub mod authority;
 mod contexts;
+mod defect;
 mod files;
+mod leaf;
 mod suites;
 mod transport;
 mod trust;
@@ -27,7 +30,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use self::contexts::Contexts;
-pub use self::contexts::{for_command_line, for_source};
+pub use self::contexts::{for_command_line, for_https, for_source};
+pub use self::defect::{certificate_refusal, describe};
 pub use self::transport::Stream;
 use crate::config::{Requirement, TlsConfig};
 use crate::metrics;
@@ -204,7 +208,8 @@ impl Tls {
                 let acceptor = TlsAcceptor::from(self.loaded()?.for_accepting(party));
                 let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket))
                     .await
-                    .map_err(too_slow)??;
+                    .map_err(too_slow)?
+                    .map_err(explained)?;
                 return Ok(Stream::Tls(Box::new(stream.into())));
             }
         };
@@ -228,6 +233,11 @@ impl Tls {
             .load_full()
             .ok_or_else(|| io::Error::other("this node has no certificate"))
     }
+}
+
+fn explained(error: io::Error) -> io::Error {
+    let kind = error.kind();
+    certificate_refusal(&error).map_or(error, |why| io::Error::new(kind, why))
 }
 
 fn too_slow(_: tokio::time::error::Elapsed) -> io::Error {

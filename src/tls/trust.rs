@@ -1,15 +1,16 @@
-//! Judging the other side's certificate. As in Redis the authority counts, and host names do not.
+//! Verifies the other side's certificate. As in Redis the authority counts, and by default host names do not.
 //!
-//! webpki builds and checks the chain. It refuses two kinds that OpenSSL takes and that users of Redis have, so those are
-//! taken here: a self-signed certificate that is itself the trusted one, and one of X.509 version 1, as `openssl x509 -req`
-//! makes it, that a trusted authority has signed directly.
+//! webpki builds and checks the chain. As in OpenSSL, a certificate that is itself trusted needs none; `leaf` handles two
+//! more kinds that webpki refuses.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::client::verify_server_name;
+use rustls::crypto::verify_tls13_signature_with_raw_key;
 use rustls::pki_types::{
     CertificateDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
     TrustAnchor, UnixTime,
 };
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use webpki::{EndEntityCert, KeyUsage, RawPublicKeyEntity};
@@ -18,12 +19,17 @@ use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix;
 use x509_cert::{Certificate, Version};
 
+use super::algorithms::SUPPORTED;
+use super::defect::CertificateDefect;
+use super::leaf::NormalizedLeaf;
+
 /// The authorities that are trusted.
 #[derive(Debug, Clone)]
 pub struct Trust {
     certificates: Vec<CertificateDer<'static>>,
     authorities: Vec<Authority>,
-    algorithms: WebPkiSupportedAlgorithms,
+    /// Whether a server's certificate must name its host.
+    checks_name: bool,
     /// Whether a client must show a certificate.
     mandatory: bool,
 }
@@ -49,11 +55,10 @@ const MAX_DEPTH: usize = 6;
 
 impl Trust {
     pub fn new(certificates: Vec<CertificateDer<'static>>) -> Trust {
-        let algorithms = super::suites::provider().signature_verification_algorithms;
         Trust {
             authorities: certificates.iter().filter_map(Authority::of).collect(),
             certificates,
-            algorithms,
+            checks_name: false,
             mandatory: true,
         }
     }
@@ -62,6 +67,14 @@ impl Trust {
     pub fn optional(self) -> Trust {
         Trust {
             mandatory: false,
+            ..self
+        }
+    }
+
+    /// Requires a server's certificate to name its host.
+    pub fn checking_name(self) -> Trust {
+        Trust {
+            checks_name: true,
             ..self
         }
     }
@@ -80,28 +93,60 @@ impl Trust {
             .filter(|authority| self.is_in_force(&authority.certificate, now, MAX_DEPTH))
             .map(|authority| authority.anchor.clone())
             .collect();
-        let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
-            leaf.verify_for_usage(self.algorithms.all, &anchors, chain, now, usage, None, None)
+        let check = |leaf: &CertificateDer, algorithms: &[&dyn SignatureVerificationAlgorithm]| {
+            EndEntityCert::try_from(leaf)?
+                .verify_for_usage(algorithms, &anchors, chain, now, usage, None, None)
                 .map(drop)
-        });
-        let Err(refusal) = verified else {
+        };
+        let Err(mut refusal) = check(leaf, SUPPORTED.all) else {
             return Ok(());
         };
         let parsed = Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
+        let is_trusted = self.certificates.contains(leaf);
+        if !is_trusted
+            && matches!(
+                refusal,
+                webpki::Error::CaUsedAsEndEntity | webpki::Error::UnsupportedCertVersion
+            )
+        {
+            let copy = NormalizedLeaf::of(&parsed).map_err(|_| CertificateError::BadEncoding)?;
+            let algorithms = copy.algorithms();
+            let algorithms: Vec<_> = algorithms
+                .iter()
+                .map(|one| one as &dyn SignatureVerificationAlgorithm)
+                .collect();
+            match check(&copy.der, &algorithms) {
+                Ok(()) => return Ok(()),
+                Err(error) => refusal = error,
+            }
+        }
         let why = match refusal {
             _ if now.as_secs() > expiry(&parsed) => CertificateError::Expired,
             _ if now.as_secs() < beginning(&parsed) => CertificateError::NotValidYet,
             webpki::Error::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
-            _ if self.certificates.contains(leaf) || self.has_signed_version_1(&parsed, now) => {
-                return Ok(());
-            }
+            _ if is_trusted => return Ok(()),
             _ if !self.is_in_force(&parsed, now, MAX_DEPTH) => CertificateError::Expired,
-            webpki::Error::UnknownIssuer | webpki::Error::UnsupportedCertVersion => {
-                CertificateError::UnknownIssuer
-            }
-            other => CertificateError::Other(rustls::OtherError(std::sync::Arc::new(other))),
+            webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
+            webpki::Error::InvalidSignatureForPublicKey
+            | webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+            | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => self
+                .defect(parsed, chain)
+                .map_or(CertificateError::BadSignature, Into::into),
+            other => CertificateDefect::Chain(other).into(),
         };
         Err(why.into())
+    }
+
+    /// The first unsupported key or signature in a chain or its trusted issuers.
+    fn defect(&self, leaf: Certificate, chain: &[CertificateDer]) -> Option<CertificateDefect> {
+        let chain = chain
+            .iter()
+            .filter_map(|der| Certificate::from_der(der).ok());
+        std::iter::once(leaf).chain(chain).find_map(|one| {
+            CertificateDefect::in_key(&one)
+                .or_else(|| self.issuers(&one).find_map(CertificateDefect::in_key))
+                .or_else(|| CertificateDefect::in_signature(&one))
+        })
     }
 
     /// Whether `now` lies within the dates of a certificate and of the trusted authorities above it. An authority that was
@@ -128,23 +173,7 @@ impl Trust {
         let (Ok(signed), Some(signature)) = (signed, certificate.signature.as_bytes()) else {
             return false;
         };
-        public_key(issuer)
-            .is_some_and(|key| is_signature(&key, self.algorithms.all, &signed, signature))
-    }
-
-    /// Version 1 has no extensions, so the signature and the dates are all that there is to check. An authority with
-    /// name constraints vouches for none of them.
-    fn has_signed_version_1(&self, leaf: &Certificate, now: UnixTime) -> bool {
-        let body = &leaf.tbs_certificate;
-        let has_signed = |issuer: &Certificate| {
-            let constraints = issuer.tbs_certificate.get::<pkix::NameConstraints>();
-            matches!(constraints, Ok(None))
-                && self.is_in_force(issuer, now, MAX_DEPTH)
-                && self.has_signed(issuer, leaf)
-        };
-        body.version == Version::V1
-            && body.extensions.is_none()
-            && self.issuers(leaf).any(has_signed)
+        public_key(issuer).is_some_and(|key| is_signature(&key, SUPPORTED.all, &signed, signature))
     }
 
     fn issuers(&self, of: &Certificate) -> impl Iterator<Item = &Certificate> {
@@ -177,8 +206,7 @@ impl Trust {
         signed: &DigitallySignedStruct,
     ) -> Signed {
         let key = key_of(leaf)?;
-        let mut named = self
-            .algorithms
+        let mut named = SUPPORTED
             .mapping
             .iter()
             .filter(|(scheme, _)| *scheme == signed.scheme);
@@ -195,7 +223,7 @@ impl Trust {
         leaf: &CertificateDer,
         signed: &DigitallySignedStruct,
     ) -> Signed {
-        verify_tls13_signature_with_raw_key(message, &key_of(leaf)?, signed, &self.algorithms)
+        verify_tls13_signature_with_raw_key(message, &key_of(leaf)?, signed, &SUPPORTED)
     }
 }
 
@@ -232,11 +260,11 @@ fn is_signature(
 }
 
 fn key_of(leaf: &CertificateDer) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
-    Certificate::from_der(leaf)
-        .ok()
-        .as_ref()
-        .and_then(public_key)
-        .ok_or(CertificateError::BadEncoding)
+    let leaf = Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
+    if let Some(defect) = CertificateDefect::in_key(&leaf) {
+        return Err(defect.into());
+    }
+    public_key(&leaf).ok_or(CertificateError::BadEncoding)
 }
 
 pub fn public_key(certificate: &Certificate) -> Option<SubjectPublicKeyInfoDer<'static>> {
@@ -318,7 +346,7 @@ impl ClientCertVerifier for Trust {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        SUPPORTED.supported_schemes()
     }
 }
 
@@ -327,12 +355,15 @@ impl ServerCertVerifier for Trust {
         &self,
         leaf: &CertificateDer,
         chain: &[CertificateDer],
-        _: &ServerName,
+        name: &ServerName,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(leaf, chain, KeyUsage::server_auth(), now)
-            .map(|()| ServerCertVerified::assertion())
+        self.verify(leaf, chain, KeyUsage::server_auth(), now)?;
+        if self.checks_name {
+            verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+        }
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -354,6 +385,6 @@ impl ServerCertVerifier for Trust {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        SUPPORTED.supported_schemes()
     }
 }

@@ -447,6 +447,114 @@ fn a_trusted_certificate_that_is_no_authority_vouches_for_itself_alone() {
     }
 }
 
+/// Has OpenSSL make `NAME.key`, and `NAME.crt` with the chain of its issuer. Extensions are separated by blanks.
+fn issue(made: &Certificates, [name, issuer, key, hash, extensions]: [&str; 5]) {
+    let curve = if key.starts_with("rsa") {
+        ""
+    } else {
+        "ec -pkeyopt ec_paramgen_curve:"
+    };
+    made.openssl(&format!(
+        "req -new -newkey {curve}{key} -nodes -subj /CN={name} -keyout {name}.key -out csr"
+    ));
+    let mut line = format!("x509 -req -in csr -{hash} -set_serial 1 -out {name}.crt");
+    if !extensions.is_empty() {
+        fs::write(made.path("ext"), extensions.replace(' ', "\n")).unwrap();
+        line += " -extfile ext";
+    }
+    if issuer == name {
+        return made.openssl(&format!("{line} -signkey {name}.key"));
+    }
+    made.openssl(&format!("{line} -CA {issuer}.crt -CAkey {issuer}.key"));
+    concatenate(made, &[name, issuer], name);
+}
+
+fn concatenate(made: &Certificates, names: &[&str], into: &str) {
+    let path = |name: &str| made.path(&format!("{name}.crt"));
+    let texts = names
+        .iter()
+        .map(|name| fs::read_to_string(path(name)).unwrap());
+    fs::write(path(into), texts.collect::<String>()).unwrap();
+}
+
+/// Whether OpenSSL's client gets a reply with `client.crt`.
+fn is_served(made: &Certificates, port: u16, version: &str) -> bool {
+    fs::write(made.path("input"), "PING\r\nQUIT\r\n").unwrap();
+    let line = format!(
+        "s_client -quiet -{version} -connect 127.0.0.1:{port} -cipher DEFAULT:@SECLEVEL=0 \
+         -cert client.crt -cert_chain client.crt -key client.key"
+    );
+    let output = Command::new("openssl")
+        .args(line.split(' '))
+        .current_dir(&made.dir)
+        .stdin(fs::File::open(made.path("input")).unwrap())
+        .output();
+    output.unwrap().stdout.starts_with(b"+PONG")
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn unusual_client_certificates_are_accepted_or_refused_with_their_cause() {
+    const CA: &str = "basicConstraints=CA:TRUE";
+    const LEAF: &str = "basicConstraints=CA:FALSE";
+    let made = Certificates::new();
+    let roots = ["P-256", "P-384", "P-521", "secp224r1"];
+    let make_roots = || roots.map(|root| issue(&made, [root, root, root, "sha256", CA]));
+    make_roots();
+    concatenate(&made, &roots, "ca");
+    let constrained = format!("{CA} nameConstraints=permitted;DNS:a.test");
+    issue(&made, ["middle", "P-256", "P-256", "sha256", &constrained]);
+    issue(&made, ["user", "P-256", "P-256", "sha256", LEAF]);
+    let (node, port) = made.node(&[]);
+    for [issuer, key, hash, extensions] in [
+        ["P-256", "P-256", "sha512", CA],
+        ["P-384", "P-521", "sha512", LEAF],
+        ["P-521", "P-256", "sha256", LEAF],
+        ["P-521", "P-256", "sha384", CA],
+        ["P-521", "P-256", "sha512", ""],
+        ["middle", "P-256", "sha256", CA],
+        ["middle", "P-256", "sha256", ""],
+    ] {
+        issue(&made, ["client", issuer, key, hash, extensions]);
+        for version in ["tls1_2", "tls1_3"] {
+            let case = [issuer, key, hash, extensions, version];
+            assert!(is_served(&made, port, version), "{case:?}: {}", node.log());
+        }
+    }
+    let for_servers = format!("{CA} extendedKeyUsage=serverAuth");
+    let outside = format!("{CA} subjectAltName=DNS:b.test");
+    for [issuer, key, hash, extensions, cause] in [
+        [
+            "P-256",
+            "P-256",
+            "sha224",
+            LEAF,
+            "signed with ecdsa-with-SHA224",
+        ],
+        ["P-256", "rsa:1024", "sha256", LEAF, "less than 2048 bits"],
+        [
+            "secp224r1",
+            "P-256",
+            "sha256",
+            LEAF,
+            "key of type secp224r1",
+        ],
+        ["P-256", "P-256", "sha256", &for_servers, "InvalidPurpose"],
+        ["middle", "P-256", "sha256", &outside, "NameConstraint"],
+        ["user", "P-256", "sha256", CA, "EndEntityUsedAsCa"],
+    ] {
+        issue(&made, ["client", issuer, key, hash, extensions]);
+        assert!(!is_served(&made, port, "tls1_3"), "{cause}");
+        eventually(cause, || node.log().contains(cause));
+    }
+    // Authorities with the trusted names and other keys.
+    make_roots();
+    for issuer in &roots[..3] {
+        issue(&made, ["client", issuer, "P-256", "sha512", CA]);
+        assert!(!is_served(&made, port, "tls1_3"), "{issuer}");
+    }
+}
+
 #[test]
 fn a_client_is_sent_on_to_a_port_of_its_own_kind() {
     let certificates = Certificates::new();
