@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use ureq::http::Uri;
 
+use super::proxies::Proxies;
+use super::role::RoleSource;
 use super::schedule::Schedule;
 use super::texts::{Unfit, Values};
 use super::types::Secret;
@@ -49,6 +51,10 @@ pub struct BucketConfig {
     pub secret_key: Option<Secret>,
     /// The token of temporary credentials.
     pub session_token: Option<Secret>,
+    /// The source of temporary credentials, if no key is given.
+    pub role: Option<RoleSource>,
+    /// The proxy variables.
+    pub proxies: Proxies,
     /// Trusted certificate authorities; `None`: those of the system.
     pub authority_file: Option<PathBuf>,
     /// Bytes in each part of an upload.
@@ -100,7 +106,7 @@ impl BucketConfig {
         }
         let variable = |name: &&str| {
             values
-                .aws_variable(name)
+                .bucket_variable(name)
                 .map(|value| value.as_str().to_owned())
         };
         let setting = |name, variables: &[&str]| {
@@ -141,8 +147,11 @@ impl BucketConfig {
                 "AWS_SECRET_ACCESS_KEY",
                 "AWS_SESSION_TOKEN",
             ]
-            .map(|name| values.aws_variable(name).cloned());
+            .map(|name| values.bucket_variable(name).cloned());
         }
+        // Half a key is a mistake, which must not make the node act under another identity.
+        let role =
+            RoleSource::read(values, &region).filter(|_| credentials.iter().all(Option::is_none));
         let [access_key, secret_key, session_token] = credentials;
         Ok(BucketConfig {
             name: name.to_owned(),
@@ -157,6 +166,8 @@ impl BucketConfig {
             access_key,
             secret_key,
             session_token,
+            role,
+            proxies: Proxies::read(values),
             authority_file: values
                 .file("backup-s3-ca-cert-file")
                 .or(variable(&"AWS_CA_BUNDLE").map(PathBuf::from)),

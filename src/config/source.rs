@@ -23,7 +23,7 @@ pub struct Sources {
     pub file: Option<PathBuf>,
     /// Text of that form from the standard input.
     pub stdin: Option<String>,
-    /// Environment variables; those that begin with neither `REDYNAMO_` nor `AWS_` are passed over.
+    /// Environment variables; only `REDYNAMO_*`, `AWS_*` and the proxy variables are read.
     pub environment: Vec<(String, String)>,
     /// Arguments from the first `--directive` on.
     pub flags: Vec<String>,
@@ -48,7 +48,7 @@ impl Sources {
         if let Some(text) = &self.stdin {
             loader.source(statement::from_stdin(text)?)?;
         }
-        loader.values.note_aws_variables(&self.environment);
+        loader.values.note_bucket_variables(&self.environment);
         let environment = loader.environment(self.environment);
         loader.source(statement::follow(environment)?)?;
         loader.source(statement::follow(flags(&self.flags)?)?)?;

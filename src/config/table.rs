@@ -459,7 +459,7 @@ const BACKUPS: &[Directive] = &[
         .doc("Where the bucket's name goes: path, or virtual for the host name. auto: path if an endpoint is given."),
     ours("backup-s3-access-key", SettingKind::Text, "", Live)
         .concealed()
-        .doc("Id of the access key. Empty: AWS_ACCESS_KEY_ID, with AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."),
+        .doc("Id of the access key. Empty: AWS_ACCESS_KEY_ID with its secret and token, or the role of the pod or instance."),
     ours("backup-s3-secret-key", SettingKind::Text, "", Live).concealed().doc("Secret of backup-s3-access-key."),
     ours("backup-s3-secret-key-file", SettingKind::Text, "", Live).doc("File that holds backup-s3-secret-key."),
     ours("backup-s3-session-token", SettingKind::Text, "", Live).concealed().doc("Token of temporary credentials."),

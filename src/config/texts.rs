@@ -14,22 +14,23 @@ pub(super) struct Values {
     given: BTreeMap<&'static str, String>,
     /// Secrets that were read from files, by the name of their own setting.
     from_files: BTreeMap<&'static str, Secret>,
-    /// The `AWS_*` variables. They are no settings, so that `CONFIG REWRITE` never writes them into a file.
-    aws_variables: BTreeMap<String, Secret>,
+    /// The `AWS_*` and proxy variables. They are no settings, so that `CONFIG REWRITE` never writes them into a file.
+    bucket_variables: BTreeMap<String, Secret>,
 }
 
 impl Values {
-    pub(super) fn note_aws_variables(&mut self, environment: &[(String, String)]) {
-        let set = environment
-            .iter()
-            .filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty());
-        self.aws_variables = set
+    pub(super) fn note_bucket_variables(&mut self, environment: &[(String, String)]) {
+        let set = environment.iter().filter(|(name, value)| {
+            !value.is_empty()
+                && (name.starts_with("AWS_") || name.to_ascii_lowercase().ends_with("_proxy"))
+        });
+        self.bucket_variables = set
             .map(|(name, value)| (name.clone(), Secret::new(value.clone())))
             .collect();
     }
 
-    pub(super) fn aws_variable(&self, name: &str) -> Option<&Secret> {
-        self.aws_variables.get(name)
+    pub(super) fn bucket_variable(&self, name: &str) -> Option<&Secret> {
+        self.bucket_variables.get(name)
     }
 
     /// The text of a setting.

@@ -1,6 +1,8 @@
 //! Backups in a bucket or a shared directory, on a schedule, and with everything that can go wrong on the way.
 
 mod mock;
+mod roles;
+mod services;
 
 use std::collections::BTreeMap;
 use std::process::Output;
@@ -33,8 +35,6 @@ fn use_bucket(node: &mut Node, bucket: &Mock) {
         ("AWS_ACCESS_KEY_ID", ACCESS_KEY),
         ("AWS_SECRET_ACCESS_KEY", "hush"),
         ("AWS_SESSION_TOKEN", "hush-token"),
-        ("NO_PROXY", "*"),
-        ("no_proxy", "*"),
     ];
     node.variables
         .extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));

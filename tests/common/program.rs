@@ -21,12 +21,15 @@ pub fn with_test_settings(command: Command) -> Command {
     command
 }
 
-/// Takes settings out of what a command inherits.
+/// Takes settings out of what a command inherits, and keeps it from using the machine's cloud credentials or proxies.
 pub fn without_settings(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("REDYNAMO_") {
+        let upper = name.to_string_lossy().to_ascii_uppercase();
+        if upper.starts_with("REDYNAMO_") || upper.starts_with("AWS_") || upper.ends_with("_PROXY")
+        {
             command.env_remove(name);
         }
     }
+    command.env("AWS_EC2_METADATA_DISABLED", "true");
     command
 }

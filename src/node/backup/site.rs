@@ -53,12 +53,11 @@ impl Backups {
         reserve: u64,
     ) -> Result<Arc<dyn Location>, BackupError> {
         let shared = config.location.clone();
-        let now_ms = self.core.env.now_ms();
         let own = self.core.options.backups.clone();
         self.off(move || -> io::Result<Arc<dyn Location>> {
             let root = match shared {
                 Some(SharedLocation::Bucket(bucket)) => {
-                    return Ok(Arc::new(Bucket::new(*bucket, now_ms)?));
+                    return Ok(Arc::new(Bucket::new(*bucket)?));
                 }
                 Some(SharedLocation::Directory(root)) => root,
                 None => own.clone(),

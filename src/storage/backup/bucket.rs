@@ -19,10 +19,10 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Prepares a client that trusts the authorities which have not expired by `now_ms`. No request is sent yet.
-    pub fn new(config: BucketConfig, now_ms: u64) -> io::Result<Bucket> {
+    /// Prepares a client. No request is sent yet.
+    pub fn new(config: BucketConfig) -> io::Result<Bucket> {
         Ok(Bucket {
-            client: Arc::new(Client::new(&config, now_ms)?),
+            client: Arc::new(Client::new(&config)?),
             config,
         })
     }
@@ -43,34 +43,18 @@ impl fmt::Display for Bucket {
 impl Location for Bucket {
     fn backups(&self) -> io::Result<Vec<String>> {
         let prefix = &self.config.prefix;
-        let found = self
-            .client
-            .list(prefix)?
-            .into_iter()
-            .flat_map(|page| page.common_prefixes);
-        Ok(found
-            .filter_map(|found| {
-                Some(
-                    found
-                        .prefix
-                        .strip_prefix(prefix)?
-                        .trim_end_matches('/')
-                        .into(),
-                )
-            })
+        let found = self.client.list(prefix)?.prefixes;
+        let names = found.iter().filter_map(|found| found.strip_prefix(prefix));
+        Ok(names
+            .map(|name| name.trim_end_matches('/').into())
             .collect())
     }
 
     fn files(&self, backup: &str) -> io::Result<Vec<String>> {
         let prefix = self.key(backup, "");
-        let objects = self
-            .client
-            .list(&prefix)?
-            .into_iter()
-            .flat_map(|page| page.contents);
-        Ok(objects
-            .filter_map(|object| object.key.strip_prefix(&prefix).map(str::to_owned))
-            .collect())
+        let keys = self.client.list(&prefix)?.keys;
+        let names = keys.iter().filter_map(|key| key.strip_prefix(&prefix));
+        Ok(names.map(str::to_owned).collect())
     }
 
     fn open(&self, backup: &str, file: &str) -> io::Result<Box<dyn Read + Send>> {

@@ -3,25 +3,27 @@
 //! A signed URL grants access, and some services quote the request in their errors. So errors carry no URL, and of a
 //! response only its status and error code.
 
+mod agent;
+mod credentials;
+mod xml;
+
 use std::io;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2, ListObjectsV2Response};
-use rusty_s3::{Credentials, Method, S3Action, UrlStyle};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use md5::{Digest, Md5};
+use rusty_s3::{Credentials, S3Action, UrlStyle};
 use ureq::Agent;
-use ureq::http::{Request, Response};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use x509_cert::der::Decode;
+use ureq::http::request::Builder;
+use ureq::http::{Method, Request, Response};
 
+use self::credentials::{Provider, RoleError};
+use self::xml::BucketListing;
 use crate::config::BucketConfig;
+use crate::tls::certificate_refusal;
 
 /// Pauses before the second and later attempts of a request.
 const PAUSES_MS: [u64; 5] = [100, 300, 900, 2_000, 4_000];
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may be silent.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long one attempt may take, and how long its signature is valid.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 /// Bytes of an object that one request fetches.
@@ -35,6 +37,14 @@ pub(super) enum S3Error {
          AWS_SECRET_ACCESS_KEY"
     )]
     NoCredentials,
+    #[error(
+        "no credentials for the bucket: {service} {why}; check the role, or set backup-s3-access-key and backup-s3-secret-key"
+    )]
+    Role {
+        service: &'static str,
+        why: Box<RoleError>,
+        is_transient: bool,
+    },
     #[error(
         "no certificate authority could be read: check backup-s3-ca-cert-file, or install the system's"
     )]
@@ -77,11 +87,28 @@ impl S3Error {
         matches!(
             self,
             S3Error::Transport(_)
+                | S3Error::Role {
+                    is_transient: true,
+                    ..
+                }
                 | S3Error::Refused {
                     status: 200 | 408 | 429 | 500 | 502..=504,
                     ..
                 }
         ) || self.has_code("RequestTimeout")
+            || self.has_code("BadDigest")
+    }
+
+    /// Some services forget an expired temporary key, and then call it invalid.
+    fn may_be_expiry(&self) -> bool {
+        [
+            "ExpiredToken",
+            "InvalidToken",
+            "TokenRefreshRequired",
+            "InvalidAccessKeyId",
+        ]
+        .iter()
+        .any(|code| self.has_code(code))
     }
 }
 
@@ -90,12 +117,8 @@ impl From<ureq::Error> for S3Error {
         match error {
             ureq::Error::BadUri(_) | ureq::Error::Http(_) => S3Error::Url,
             ureq::Error::Rustls(error) => S3Error::Tls(error.to_string()),
-            ureq::Error::Io(error) => {
-                match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                    Some(rustls::Error::InvalidCertificate(_)) => S3Error::Tls(error.to_string()),
-                    _ => S3Error::Transport(error.to_string()),
-                }
-            }
+            ureq::Error::Io(error) => certificate_refusal(&error)
+                .map_or_else(|| S3Error::Transport(error.to_string()), S3Error::Tls),
             error => S3Error::Transport(error.to_string()),
         }
     }
@@ -114,23 +137,18 @@ impl From<S3Error> for io::Error {
 
 type Result<T> = std::result::Result<T, S3Error>;
 
+/// Builds a request. It is called for each attempt, since the credentials may have been renewed.
+type Sign<'a> = &'a dyn Fn(Option<&Credentials>) -> Builder;
+
 pub(super) struct Client {
     agent: Agent,
     bucket: rusty_s3::Bucket,
-    credentials: Credentials,
+    credentials: Provider,
 }
 
 impl Client {
-    pub(super) fn new(config: &BucketConfig, now_ms: u64) -> Result<Client> {
-        let (Some(key), Some(secret)) = (&config.access_key, &config.secret_key) else {
-            return Err(S3Error::NoCredentials);
-        };
-        let credentials = match &config.session_token {
-            Some(token) => {
-                Credentials::new_with_token(key.as_str(), secret.as_str(), token.as_str())
-            }
-            None => Credentials::new(key.as_str(), secret.as_str()),
-        };
+    pub(super) fn new(config: &BucketConfig) -> Result<Client> {
+        let credentials = Provider::new(config)?;
         let style = if config.virtual_host {
             UrlStyle::VirtualHost
         } else {
@@ -140,31 +158,8 @@ impl Client {
         let bucket =
             rusty_s3::Bucket::new(endpoint, style, config.name.clone(), config.region.clone())
                 .map_err(|_| S3Error::Url)?;
-        let encrypted = bucket.base_url().scheme() == "https";
-        let roots = if encrypted {
-            authorities(config.authority_file.as_deref(), now_ms)?
-        } else {
-            Vec::new()
-        };
-        #[allow(
-            deprecated,
-            reason = "ring is the provider of the whole program, see tls::suites"
-        )]
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .build();
-        let agent = Agent::config_builder()
-            .tls_config(tls)
-            .user_agent(concat!("redynamo/", env!("CARGO_PKG_VERSION")))
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            .timeout_per_read(Some(IDLE_TIMEOUT))
-            .timeout_per_write(Some(IDLE_TIMEOUT))
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .build()
-            .new_agent();
+        let url = bucket.base_url().as_str();
+        let agent = agent::for_server(url, config, Some(&config.proxies), REQUEST_TIMEOUT)?;
         Ok(Client {
             agent,
             bucket,
@@ -172,38 +167,39 @@ impl Client {
         })
     }
 
-    /// All pages of the listing of what lies directly below `prefix`.
-    pub(super) fn list(&self, prefix: &str) -> Result<Vec<ListObjectsV2Response>> {
-        let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-        action.with_prefix(prefix);
-        action.with_delimiter("/");
-        let mut pages: Vec<ListObjectsV2Response> = Vec::new();
+    /// Lists what lies directly below `prefix`.
+    pub(super) fn list(&self, prefix: &str) -> Result<BucketListing> {
+        let (mut all, mut tokens) = (BucketListing::default(), Vec::<String>::new());
         loop {
-            let response = self.send(&action, None, &[])?;
-            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(response.body()))
-                .map_err(|_| S3Error::Malformed("listing"))?;
-            let token = page.next_continuation_token.clone();
-            if pages
-                .iter()
-                .any(|earlier| earlier.next_continuation_token == token)
-            {
-                return Err(S3Error::Malformed("continuation token"));
+            let response = self.send(&[], &|credentials| {
+                let mut action = self.bucket.list_objects_v2(credentials);
+                action.with_prefix(prefix);
+                action.with_delimiter("/");
+                if let Some(token) = tokens.last() {
+                    action.with_continuation_token(token.as_str());
+                }
+                signed(action)
+            })?;
+            let (page, token) = xml::page(response.body()).ok_or(S3Error::Malformed("listing"))?;
+            all.keys.extend(page.keys);
+            all.prefixes.extend(page.prefixes);
+            match token {
+                None => return Ok(all),
+                Some(token) if tokens.contains(&token) => {
+                    return Err(S3Error::Malformed("continuation token"));
+                }
+                Some(token) => tokens.push(token),
             }
-            pages.push(page);
-            let Some(token) = token else { return Ok(pages) };
-            action.query_mut().remove("continuation-token");
-            action.with_continuation_token(token);
         }
     }
 
     /// Some bytes of an object from `offset` on, and the offset of the rest if there is any.
     pub(super) fn get(&self, key: &str, offset: u64) -> Result<(Vec<u8>, Option<u64>)> {
         let range = format!("bytes={offset}-{}", offset + RANGE_BYTES - 1);
-        let response = match self.send(
-            &self.bucket.get_object(Some(&self.credentials), key),
-            Some(&range),
-            &[],
-        ) {
+        let response = self.send(&[], &|credentials| {
+            signed(self.bucket.get_object(credentials, key)).header("range", &range)
+        });
+        let response = match response {
             // The object ends exactly at the offset.
             Err(S3Error::Refused { status: 416, .. }) => return Ok((Vec::new(), None)),
             response => response?,
@@ -217,20 +213,17 @@ impl Client {
     }
 
     pub(super) fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
-        self.send(
-            &self.bucket.put_object(Some(&self.credentials), key),
-            None,
-            bytes,
-        )
+        self.send(bytes, &|credentials| {
+            with_checksum(self.bucket.put_object(credentials, key), bytes)
+        })
         .map(drop)
     }
 
     pub(super) fn delete(&self, key: &str) -> Result<()> {
-        match self.send(
-            &self.bucket.delete_object(Some(&self.credentials), key),
-            None,
-            &[],
-        ) {
+        let response = self.send(&[], &|credentials| {
+            signed(self.bucket.delete_object(credentials, key))
+        });
+        match response {
             Err(error) if error.has_code("NoSuchKey") => Ok(()),
             response => response.map(drop),
         }
@@ -238,18 +231,10 @@ impl Client {
 
     /// Begins a multipart upload and returns its id.
     pub(super) fn begin_upload(&self, key: &str) -> Result<String> {
-        let response = self.send(
-            &self
-                .bucket
-                .create_multipart_upload(Some(&self.credentials), key),
-            None,
-            &[],
-        )?;
-        let upload =
-            CreateMultipartUpload::parse_response(&String::from_utf8_lossy(response.body()));
-        upload
-            .map(|upload| upload.upload_id().to_owned())
-            .map_err(|_| S3Error::Malformed("upload id"))
+        let response = self.send(&[], &|credentials| {
+            signed(self.bucket.create_multipart_upload(credentials, key))
+        })?;
+        xml::text(response.body(), "UploadId").ok_or(S3Error::Malformed("upload id"))
     }
 
     /// Uploads a part and returns its ETag.
@@ -260,13 +245,12 @@ impl Client {
         number: u16,
         bytes: &[u8],
     ) -> Result<String> {
-        let response = self.send(
-            &self
-                .bucket
-                .upload_part(Some(&self.credentials), key, number, upload),
-            None,
-            bytes,
-        )?;
+        let response = self.send(bytes, &|credentials| {
+            with_checksum(
+                self.bucket.upload_part(credentials, key, number, upload),
+                bytes,
+            )
+        })?;
         let etag = response
             .headers()
             .get("etag")
@@ -275,11 +259,14 @@ impl Client {
     }
 
     pub(super) fn complete_upload(&self, key: &str, upload: &str, etags: &[String]) -> Result<()> {
-        let etags = etags.iter().map(String::as_str);
-        let action =
-            self.bucket
-                .complete_multipart_upload(Some(&self.credentials), key, upload, etags);
-        match self.send(&action, None, action.clone().body().as_bytes()) {
+        let (bucket, etags) = (&self.bucket, || etags.iter().map(String::as_str));
+        let body = bucket
+            .complete_multipart_upload(None, key, upload, etags())
+            .body();
+        let response = self.send(body.as_bytes(), &|credentials| {
+            signed(bucket.complete_multipart_upload(credentials, key, upload, etags()))
+        });
+        match response {
             // An earlier attempt may have succeeded although its response was lost.
             Err(error) if error.has_code("NoSuchUpload") && self.get(key, 0).is_ok() => Ok(()),
             response => response.map(drop),
@@ -288,46 +275,32 @@ impl Client {
 
     /// Makes one attempt only: it usually follows a request that has used up its retries.
     pub(super) fn abort_upload(&self, key: &str, upload: &str) -> Result<()> {
-        self.attempt(
-            &self
-                .bucket
-                .abort_multipart_upload(Some(&self.credentials), key, upload),
-            None,
-            &[],
-        )
+        self.attempt(&[], &|credentials| {
+            signed(self.bucket.abort_multipart_upload(credentials, key, upload))
+        })
         .map(drop)
     }
 
-    fn send<'a>(
-        &self,
-        action: &impl S3Action<'a>,
-        range: Option<&str>,
-        body: &[u8],
-    ) -> Result<Response<Vec<u8>>> {
+    fn send(&self, body: &[u8], sign: Sign) -> Result<Response<Vec<u8>>> {
+        let mut renewed = false;
         for pause in PAUSES_MS {
-            match self.attempt(action, range, body) {
+            match self.attempt(body, sign) {
+                Err(error) if error.may_be_expiry() && !renewed && self.credentials.discard() => {
+                    renewed = true
+                }
                 Err(error) if error.is_transient() => {
                     std::thread::sleep(Duration::from_millis(pause))
                 }
                 outcome => return outcome,
             }
         }
-        self.attempt(action, range, body)
+        self.attempt(body, sign)
     }
 
-    fn attempt<'a, A: S3Action<'a>>(
-        &self,
-        action: &A,
-        range: Option<&str>,
-        body: &[u8],
-    ) -> Result<Response<Vec<u8>>> {
-        let mut request = Request::builder()
-            .method(A::METHOD.to_str())
-            .uri(action.sign(REQUEST_TIMEOUT).as_str());
-        if let Some(range) = range {
-            request = request.header("range", range);
-        }
-        let response = if matches!(A::METHOD, Method::Put | Method::Post) {
+    fn attempt(&self, body: &[u8], sign: Sign) -> Result<Response<Vec<u8>>> {
+        let request = sign(Some(&self.credentials.current()?));
+        let is_post = request.method_ref() == Some(&Method::POST);
+        let response = if is_post || request.method_ref() == Some(&Method::PUT) {
             self.agent
                 .run(request.body(body).map_err(|_| S3Error::Url)?)?
         } else {
@@ -340,7 +313,7 @@ impl Client {
             .limit(MAX_RESPONSE_BYTES)
             .read_to_vec()?;
         // Completing an upload can fail after the status 200 has been sent.
-        let failed_late = matches!(A::METHOD, Method::Post) && error_code(&body).is_some();
+        let failed_late = is_post && error_code(&body).is_some();
         if failed_late || !head.status.is_success() {
             let code = error_code(&body)
                 .or(head.status.canonical_reason())
@@ -363,25 +336,15 @@ fn error_code(body: &[u8]) -> Option<&str> {
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_graphic())).then_some(code)
 }
 
-fn authorities(file: Option<&Path>, now_ms: u64) -> Result<Vec<Certificate<'static>>> {
-    let found = match file {
-        Some(file) => rustls_native_certs::load_certs_from_paths(Some(file), None),
-        None => rustls_native_certs::load_native_certs(),
-    };
-    if found.certs.is_empty() {
-        return Err(S3Error::NoAuthorities);
-    }
-    Ok(found
-        .certs
-        .iter()
-        .filter(|der| !has_expired(der, now_ms))
-        .map(|der| Certificate::from_der(der).to_owned())
-        .collect())
+fn signed<'a, A: S3Action<'a>>(action: A) -> Builder {
+    Request::builder()
+        .method(A::METHOD.to_str())
+        .uri(action.sign(REQUEST_TIMEOUT).as_str())
 }
 
-/// rustls ignores the dates of a trusted authority.
-fn has_expired(der: &[u8], now_ms: u64) -> bool {
-    let now = Duration::from_millis(now_ms);
-    x509_cert::Certificate::from_der(der)
-        .is_ok_and(|it| it.tbs_certificate.validity.not_after.to_unix_duration() < now)
+/// A bucket with Object Lock requires a checksum. More services know `Content-MD5` than the newer headers.
+fn with_checksum<'a>(mut action: impl S3Action<'a>, body: &[u8]) -> Builder {
+    let checksum = BASE64_STANDARD.encode(Md5::digest(body));
+    action.headers_mut().insert("content-md5", checksum.clone());
+    signed(action).header("content-md5", checksum)
 }

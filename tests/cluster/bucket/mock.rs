@@ -1,11 +1,13 @@
-//! A small S3 service on loopback with one bucket, `store`, and faults on request. It checks the access key but no
-//! signatures: `benches/backup.py` runs against a real server.
+//! A small S3 service on loopback with one bucket, `store`, and faults on request. It checks the access key, and requires
+//! checksums as with Object Lock. It checks no signatures: `benches/backup.py` runs against a real server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use md5::{Digest, Md5};
 use parking_lot::{Mutex, MutexGuard};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
@@ -18,7 +20,10 @@ pub struct Request {
     pub key: String,
     pub query: BTreeMap<String, String>,
     pub range: Option<(usize, usize)>,
+    /// The request line and the headers.
+    pub head: Vec<String>,
     pub body: Vec<u8>,
+    has_checksum: bool,
 }
 
 pub enum Fault {
@@ -26,6 +31,8 @@ pub enum Fault {
     Refuse(u16, &'static str),
     /// Does what was asked, and closes the connection in the middle of the response.
     HangUp,
+    /// Answers 200 with this body, and does nothing.
+    Answer(String),
 }
 
 type Hook = Box<dyn FnMut(&mut Request) -> Option<Fault> + Send>;
@@ -36,6 +43,8 @@ pub struct State {
     /// Open multipart uploads by key, with their parts.
     pub uploads: BTreeMap<String, BTreeMap<u16, Vec<u8>>>,
     pub largest_request: usize,
+    /// Replaces the attribute that names Amazon's namespace.
+    pub namespace: Option<&'static str>,
     hook: Option<Hook>,
     stopped: bool,
 }
@@ -116,6 +125,9 @@ fn serve(stream: impl Read + Write, state: &Mutex<State>) -> io::Result<()> {
         let etag = request.query.get("partNumber").cloned().unwrap_or_default();
         let (status, body) = match fault {
             Some(Fault::Refuse(status, code)) => error(status, code, &request),
+            Some(Fault::Answer(ref body)) => (200, body.clone().into_bytes()),
+            // As a proxy it tunnels to itself.
+            _ if request.method == "CONNECT" => (200, Vec::new()),
             _ => state.lock().answer(request),
         };
         let head = format!(
@@ -141,7 +153,7 @@ fn read_request(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
         return Ok(None);
     };
     let words: Vec<&str> = first.split(' ').collect();
-    let (path, query) = words[1].split_once('?').unwrap();
+    let (path, query) = words[1].split_once('?').unwrap_or((words[1], ""));
     let query = query
         .split('&')
         .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
@@ -151,11 +163,14 @@ fn read_request(stream: &mut impl BufRead) -> io::Result<Option<Request>> {
     stream.read_exact(&mut body)?;
     Ok(Some(Request {
         method: words[0].to_owned(),
-        key: path.strip_prefix("/store/").unwrap().to_owned(),
+        key: path.strip_prefix("/store/").unwrap_or(path).to_owned(),
         query: query
             .map(|(name, value)| (name.to_owned(), value.replace("%2F", "/")))
             .collect(),
         range: range.map(|(first, last)| (first.parse().unwrap(), last.parse().unwrap())),
+        has_checksum: header("content-md5: ")
+            == Some(BASE64_STANDARD.encode(Md5::digest(&body)).as_str()),
+        head: lines.clone(),
         body,
     }))
 }
@@ -172,18 +187,22 @@ fn error(status: u16, code: &str, request: &Request) -> (u16, Vec<u8>) {
     )
 }
 
-fn document(name: &str, contents: &str) -> (u16, Vec<u8>) {
-    (
-        200,
-        format!("<{name} xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{contents}</{name}>")
-            .into(),
-    )
-}
-
 impl State {
+    fn document(&self, name: &str, contents: &str) -> (u16, Vec<u8>) {
+        let amazon = "xmlns='http://s3.amazonaws.com/doc/2006-03-01/'";
+        let namespace = self.namespace.unwrap_or(amazon);
+        (
+            200,
+            format!("<{name} {namespace}>{contents}</{name}>").into(),
+        )
+    }
+
     fn answer(&mut self, request: Request) -> (u16, Vec<u8>) {
         if !request.query["X-Amz-Credential"].starts_with(ACCESS_KEY) {
             return error(403, "InvalidAccessKeyId", &request);
+        }
+        if request.method == "PUT" && !request.has_checksum {
+            return error(400, "InvalidRequest", &request);
         }
         self.largest_request = self.largest_request.max(request.body.len());
         if request.query.contains_key("uploadId") {
@@ -202,7 +221,7 @@ impl State {
             },
             "POST" => {
                 self.uploads.insert(request.key, BTreeMap::new());
-                document("InitiateMultipartUploadResult", "<UploadId>1</UploadId>")
+                self.document("InitiateMultipartUploadResult", "<UploadId>1</UploadId>")
             }
             "PUT" => {
                 self.objects.insert(request.key, request.body);
@@ -242,7 +261,7 @@ impl State {
                     request.key,
                     parts.into_values().collect::<Vec<_>>().concat(),
                 );
-                document("CompleteMultipartUploadResult", "<ETag>whole</ETag>")
+                self.document("CompleteMultipartUploadResult", "<ETag>whole</ETag>")
             }
             _ => (204, Vec::new()),
         }
@@ -270,6 +289,6 @@ impl State {
         if let Some(last) = names.iter().nth(PAGE - 1) {
             page += &format!("<NextContinuationToken>{last}</NextContinuationToken>");
         }
-        document("ListBucketResult", &page)
+        self.document("ListBucketResult", &page)
     }
 }

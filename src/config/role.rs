@@ -1,0 +1,80 @@
+//! Chooses the source of temporary credentials for a bucket, by the variables of the AWS SDKs and in their order.
+
+use std::path::PathBuf;
+
+use super::texts::Values;
+use super::types::Secret;
+
+/// A service that issues the credentials of a role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RoleSource {
+    /// STS, in exchange for the token of a Kubernetes service account.
+    WebIdentity {
+        /// The URL of STS.
+        endpoint: String,
+        /// The role to assume.
+        arn: String,
+        /// The name under which the provider logs its use.
+        session: String,
+        /// The file with the token.
+        token_file: PathBuf,
+    },
+    /// The agent of ECS or of EKS Pod Identity.
+    Container {
+        /// The URL of the credentials.
+        url: String,
+        /// The `Authorization` header.
+        token: Option<Secret>,
+        /// A file that overrides `token`.
+        token_file: Option<PathBuf>,
+    },
+    /// The instance metadata service of EC2.
+    Instance {
+        /// Its URL, without a final slash.
+        endpoint: String,
+    },
+}
+
+impl RoleSource {
+    pub(super) fn read(values: &Values, region: &str) -> Option<RoleSource> {
+        let get = |name: &str| values.bucket_variable(name).map(Secret::as_str);
+        let is = |name: &str, word: &str| get(name).is_some_and(|it| it.eq_ignore_ascii_case(word));
+        if let Some((arn, file)) = get("AWS_ROLE_ARN").zip(get("AWS_WEB_IDENTITY_TOKEN_FILE")) {
+            let endpoint = get("AWS_ENDPOINT_URL_STS").or(get("AWS_ENDPOINT_URL"));
+            return Some(RoleSource::WebIdentity {
+                endpoint: endpoint.map_or_else(
+                    || format!("https://sts.{region}.amazonaws.com"),
+                    str::to_owned,
+                ),
+                arn: arn.to_owned(),
+                session: get("AWS_ROLE_SESSION_NAME")
+                    .unwrap_or("redynamo")
+                    .to_owned(),
+                token_file: file.into(),
+            });
+        }
+        let container = get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
+            .map(|path| format!("http://169.254.170.2{path}"))
+            .or(get("AWS_CONTAINER_CREDENTIALS_FULL_URI").map(str::to_owned));
+        if let Some(url) = container {
+            return Some(RoleSource::Container {
+                url,
+                token: values
+                    .bucket_variable("AWS_CONTAINER_AUTHORIZATION_TOKEN")
+                    .cloned(),
+                token_file: get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(PathBuf::from),
+            });
+        }
+        let endpoint = match get("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
+            _ if is("AWS_EC2_METADATA_DISABLED", "true") => return None,
+            Some(endpoint) => endpoint.trim_end_matches('/'),
+            None if is("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE", "ipv6") => {
+                "http://[fd00:ec2::254]"
+            }
+            None => "http://169.254.169.254",
+        };
+        Some(RoleSource::Instance {
+            endpoint: endpoint.to_owned(),
+        })
+    }
+}

@@ -1,0 +1,229 @@
+//! The credentials that sign requests: a fixed key, or those of a role, which are fetched on first use and renewed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use rusty_s3::Credentials;
+use ureq::http::Response;
+use ureq::{Agent, Body};
+
+use super::{S3Error, agent, error_code, xml};
+use crate::config::{BucketConfig, RoleSource};
+
+/// Short, because outside EC2 nothing answers at the metadata address.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the old credentials are used after a renewal has failed.
+const RENEWAL_PAUSE: Duration = Duration::from_secs(30);
+
+#[derive(Debug, thiserror::Error)]
+pub enum RoleError {
+    #[error("cannot be reached ({0})")]
+    Transport(#[from] ureq::Error),
+    #[error("answered {status} {code}")]
+    Refused { status: u16, code: String },
+    #[error("sent a response without valid credentials")]
+    Malformed,
+    #[error("needs the token in {}: {error}", .path.display())]
+    TokenFile { path: PathBuf, error: io::Error },
+}
+
+pub(super) enum Provider {
+    Fixed(Credentials),
+    Role(Box<Role>),
+}
+
+pub(super) struct Role {
+    source: RoleSource,
+    agent: Agent,
+    cached: Mutex<Option<Issued>>,
+}
+
+struct Issued {
+    credentials: Credentials,
+    renew_at: Instant,
+}
+
+impl Provider {
+    pub(super) fn new(config: &BucketConfig) -> Result<Provider, S3Error> {
+        if let (Some(key), Some(secret)) = (&config.access_key, &config.secret_key) {
+            let (key, secret) = (key.as_str(), secret.as_str());
+            return Ok(Provider::Fixed(match &config.session_token {
+                Some(token) => Credentials::new_with_token(key, secret, token.as_str()),
+                None => Credentials::new(key, secret),
+            }));
+        }
+        let source = config.role.clone().ok_or(S3Error::NoCredentials)?;
+        // Through a proxy, a link-local address would give the credentials of the proxy's machine.
+        let (url, proxies, timeout) = match &source {
+            RoleSource::WebIdentity { endpoint, .. } => {
+                (endpoint, Some(&config.proxies), SERVICE_TIMEOUT)
+            }
+            RoleSource::Container { url, .. } => (url, None, SERVICE_TIMEOUT),
+            RoleSource::Instance { endpoint } => (endpoint, None, METADATA_TIMEOUT),
+        };
+        Ok(Provider::Role(Box::new(Role {
+            agent: agent::for_server(url, config, proxies, timeout)?,
+            source,
+            cached: Mutex::default(),
+        })))
+    }
+
+    pub(super) fn current(&self) -> Result<Credentials, S3Error> {
+        match self {
+            Provider::Fixed(credentials) => Ok(credentials.clone()),
+            Provider::Role(role) => role.current(),
+        }
+    }
+
+    /// Discards credentials that the bucket has refused. Returns whether new ones can be fetched.
+    pub(super) fn discard(&self) -> bool {
+        let Provider::Role(role) = self else {
+            return false;
+        };
+        *role.cached.lock() = None;
+        true
+    }
+}
+
+impl Role {
+    fn current(&self) -> Result<Credentials, S3Error> {
+        let mut cached = self.cached.lock();
+        let issued = match cached.take() {
+            None => self.fetch().map_err(|why| self.failure(why))?,
+            Some(issued) if Instant::now() < issued.renew_at => issued,
+            // The bucket decides whether the old credentials are still valid.
+            Some(old) => self.fetch().unwrap_or_else(|_| Issued {
+                renew_at: Instant::now() + RENEWAL_PAUSE,
+                ..old
+            }),
+        };
+        Ok(cached.insert(issued).credentials.clone())
+    }
+
+    fn failure(&self, why: RoleError) -> S3Error {
+        let (service, is_expected) = match self.source {
+            RoleSource::WebIdentity { .. } => ("STS", true),
+            RoleSource::Container { .. } => ("the container's credential service", true),
+            RoleSource::Instance { .. } => ("the instance metadata service", false),
+        };
+        let is_transient = match why {
+            RoleError::Transport(_) => is_expected,
+            RoleError::Refused { status, .. } => matches!(status, 429 | 500..),
+            RoleError::Malformed | RoleError::TokenFile { .. } => false,
+        };
+        S3Error::Role {
+            service,
+            why: Box::new(why),
+            is_transient,
+        }
+    }
+
+    /// Token files are read each time, because Kubernetes replaces them.
+    fn fetch(&self) -> Result<Issued, RoleError> {
+        let issued = match &self.source {
+            RoleSource::WebIdentity {
+                endpoint,
+                arn,
+                session,
+                token_file,
+            } => {
+                let body = text_of(self.agent.post(endpoint).send_form([
+                    ("Action", "AssumeRoleWithWebIdentity"),
+                    ("Version", "2011-06-15"),
+                    ("RoleArn", arn.as_str()),
+                    ("RoleSessionName", session.as_str()),
+                    ("WebIdentityToken", read_token(token_file)?.as_str()),
+                ]))?;
+                Issued::of(|name| xml::text(body.as_bytes(), name))
+            }
+            RoleSource::Container {
+                url,
+                token,
+                token_file,
+            } => {
+                let token = match token_file {
+                    Some(file) => Some(read_token(file)?),
+                    None => token.as_ref().map(|token| token.as_str().to_owned()),
+                };
+                Issued::of_json(&self.get(url, "authorization", token.as_deref())?)
+            }
+            RoleSource::Instance { endpoint } => {
+                let request = self.agent.put(format!("{endpoint}/latest/api/token"));
+                let request = request.header("x-aws-ec2-metadata-token-ttl-seconds", "60");
+                let token = match text_of(request.send("")) {
+                    // IMDSv1 needs no token. In a container, the hop limit may drop the response that carries it.
+                    Err(
+                        RoleError::Refused {
+                            status: 403..=405, ..
+                        }
+                        | RoleError::Transport(_),
+                    ) => None,
+                    token => Some(token?),
+                };
+                let get = |role: &str| {
+                    let url =
+                        format!("{endpoint}/latest/meta-data/iam/security-credentials/{role}");
+                    self.get(&url, "x-aws-ec2-metadata-token", token.as_deref())
+                };
+                Issued::of_json(&get(get("")?.trim())?)
+            }
+        };
+        issued.ok_or(RoleError::Malformed)
+    }
+
+    fn get(&self, url: &str, header: &str, token: Option<&str>) -> Result<String, RoleError> {
+        let mut request = self.agent.get(url);
+        if let Some(token) = token {
+            request = request.header(header, token);
+        }
+        text_of(request.call())
+    }
+}
+
+impl Issued {
+    fn of_json(body: &str) -> Option<Issued> {
+        let fields: serde_json::Value = serde_json::from_str(body).ok()?;
+        Issued::of(|name| fields.get(name)?.as_str().map(str::to_owned))
+    }
+
+    fn of(field: impl Fn(&str) -> Option<String>) -> Option<Issued> {
+        let expires: Timestamp = field("Expiration")?.parse().ok()?;
+        let seconds =
+            u64::try_from(expires.as_second() - Timestamp::now().as_second()).unwrap_or(0);
+        Some(Issued {
+            credentials: Credentials::new_with_token(
+                field("AccessKeyId")?,
+                field("SecretAccessKey")?,
+                field("Token").or_else(|| field("SessionToken"))?,
+            ),
+            renew_at: Instant::now().checked_add(Duration::from_secs(seconds / 2))?,
+        })
+    }
+}
+
+fn read_token(path: &Path) -> Result<String, RoleError> {
+    match std::fs::read_to_string(path) {
+        Ok(token) => Ok(token.trim().to_owned()),
+        Err(error) => Err(RoleError::TokenFile {
+            path: path.to_owned(),
+            error,
+        }),
+    }
+}
+
+fn text_of(response: Result<Response<Body>, ureq::Error>) -> Result<String, RoleError> {
+    let (head, mut body) = response?.into_parts();
+    let text = body.read_to_string()?;
+    if head.status.is_success() {
+        return Ok(text);
+    }
+    let code = error_code(text.as_bytes()).or(head.status.canonical_reason());
+    Err(RoleError::Refused {
+        status: head.status.as_u16(),
+        code: code.unwrap_or_default().to_owned(),
+    })
+}
