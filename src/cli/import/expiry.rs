@@ -47,6 +47,35 @@ fn absolute(unit: &[u8], amount: &[u8]) -> Option<(u64, bool)> {
     ))
 }
 
+/// The options of `SET` without `IFEQ` or its kin, whose operand could be mistaken for an option.
+fn without_comparison(options: &[Bytes]) -> Vec<&Bytes> {
+    let (mut kept, mut words) = (Vec::new(), options.iter());
+    while let Some(word) = words.next() {
+        if word
+            .get(..2)
+            .is_some_and(|start| start.eq_ignore_ascii_case(b"IF"))
+        {
+            words.next();
+        } else {
+            kept.push(word);
+        }
+    }
+    kept
+}
+
+/// Splits the arguments after the key of a hash command into its options and `FIELDS count ...`, where each field has
+/// `width` words. Redis 8 accepts options on both sides of the fields, and logs them where they were.
+fn split_fields(words: &[Bytes], width: usize) -> Option<(Args, &[Bytes])> {
+    let (before, rest) = words.split_at(
+        words
+            .iter()
+            .position(|word| word.eq_ignore_ascii_case(b"FIELDS"))?,
+    );
+    let count = usize::try_from(parse_i64(rest.get(1)?)?).ok()?;
+    let (fields, after) = rest.split_at_checked(count.checked_mul(width)?.checked_add(2)?)?;
+    Some(([before, after].concat(), fields))
+}
+
 /// The true deadline of a postponed one.
 fn put_back(reply: &Reply) -> Option<String> {
     let at = u64::try_from(int(reply)?).ok()?.checked_sub(POSTPONED_BY)?;
@@ -71,9 +100,10 @@ impl Copier<'_> {
             (b"PERSIST", _) => return Some((Effect::Key(NEVER), false)),
             (b"SET", [key, value, options @ ..]) => {
                 let set = args!["SET", key.clone(), value.clone()];
+                let options = without_comparison(options);
                 if let Some((at, relative)) = options
                     .windows(2)
-                    .find_map(|pair| absolute(&pair[0], &pair[1]))
+                    .find_map(|pair| absolute(pair[0], pair[1]))
                 {
                     (
                         [set, args!["PXAT", self.deadline(at)]].concat(),
@@ -110,23 +140,30 @@ impl Copier<'_> {
                 [key, amount, rest @ ..],
             ) => {
                 let (at, _) = absolute(unit, amount)?;
+                let (condition, fields) = split_fields(rest, 1)?;
                 (
-                    [&args!["HPEXPIREAT", key.clone(), self.deadline(at)], rest].concat(),
+                    [
+                        &args!["HPEXPIREAT", key.clone(), self.deadline(at)],
+                        &condition,
+                        fields,
+                    ]
+                    .concat(),
                     Effect::Fields(at),
                     false,
                 )
             }
-            (b"HSETEX", [_, rest @ ..]) => {
-                let options = rest
+            (b"HSETEX", [key, rest @ ..]) => {
+                let (mut options, fields) = split_fields(rest, 2)?;
+                let expiry = options
                     .windows(2)
-                    .take_while(|pair| !pair[0].eq_ignore_ascii_case(b"FIELDS"));
-                let (nth, (at, _)) = options
-                    .enumerate()
-                    .find_map(|(nth, pair)| Some((nth, absolute(&pair[0], &pair[1])?)))?;
-                let option = args!["PXAT", self.deadline(at)];
+                    .find_map(|pair| absolute(&pair[0], &pair[1]));
+                options.retain(|option| option.eq_ignore_ascii_case(b"KEEPTTL"));
+                if let Some((at, _)) = expiry {
+                    options = args!["PXAT", self.deadline(at)];
+                }
                 (
-                    [&command[..nth + 2], &option, &command[nth + 4..]].concat(),
-                    Effect::Fields(at),
+                    [&args!["HSETEX", key.clone()], &options, fields].concat(),
+                    expiry.map_or(Effect::None, |(at, _)| Effect::Fields(at)),
                     false,
                 )
             }

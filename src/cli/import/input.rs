@@ -1,9 +1,13 @@
 //! The bytes of a snapshot or an AOF. The parts of a multi-part AOF read as one file with an RDB head.
+//!
+//! A gzip file is decompressed on each pass, so it needs no room on disk. Sizes and offsets count decompressed bytes.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use flate2::read::MultiGzDecoder;
 
 use super::error::{ImportError, Result};
 use super::wire::BUFFER;
@@ -15,9 +19,10 @@ pub type Contents = BufReader<Box<dyn Read>>;
 /// A diskless transfer ends with so many hexadecimal digits. `redis-cli --rdb -` cannot cut them off its output.
 const END_MARK_BYTES: usize = 40;
 
-/// How compressed files begin, and the program that unpacks them.
-const COMPRESSED: [(&[u8], &str); 6] = [
-    (b"\x1f\x8b", "gzip -d"),
+const GZIP: &[u8] = b"\x1f\x8b";
+
+/// How other compressed files begin, and the program that unpacks them.
+const COMPRESSED: [(&[u8], &str); 5] = [
     (b"\x28\xb5\x2f\xfd", "zstd -d"),
     (b"\xfd7zXZ", "xz -d"),
     (b"BZh", "bzip2 -d"),
@@ -25,11 +30,46 @@ const COMPRESSED: [(&[u8], &str); 6] = [
     (b"PK\x03\x04", "unzip"),
 ];
 
+struct Part {
+    path: PathBuf,
+    /// Its size when the import began.
+    size: u64,
+    is_gzip: bool,
+}
+
+impl Part {
+    fn open(path: PathBuf, mut size: u64) -> io::Result<Part> {
+        let mut file = BufReader::new(File::open(&path)?);
+        let is_gzip = file.fill_buf()?.starts_with(GZIP);
+        if is_gzip {
+            // The trailer has the size only modulo 4 GiB. This pass also verifies the checksum.
+            size = io::copy(&mut MultiGzDecoder::new(file), &mut io::sink()).map_err(|error| {
+                io::Error::other(format!("its gzip data is damaged or truncated ({error})"))
+            })?;
+        }
+        Ok(Part {
+            path,
+            size,
+            is_gzip,
+        })
+    }
+
+    fn read_from(&self, offset: u64) -> io::Result<Box<dyn Read>> {
+        let (mut file, left) = (File::open(&self.path)?, self.size - offset);
+        if !self.is_gzip || left == 0 {
+            file.seek(SeekFrom::Start(offset))?;
+            return Ok(Box::new(file.take(left)));
+        }
+        let mut contents = MultiGzDecoder::new(file);
+        io::copy(&mut (&mut contents).take(offset), &mut io::sink())?;
+        Ok(Box::new(contents.take(left)))
+    }
+}
+
 pub struct Input {
     /// What messages call it.
     name: String,
-    /// Each file, and its size when the import began.
-    parts: Vec<(PathBuf, u64)>,
+    parts: Vec<Part>,
     pub size: u64,
     /// Differs once a file has changed.
     pub fingerprint: String,
@@ -57,16 +97,17 @@ impl Input {
                 "it is read twice, so it must be a regular file",
             ));
         }
-        self.size += facts.len();
+        let part = Part::open(path, facts.len())?;
+        self.size += part.size;
         self.fingerprint += &format!("{} {}.{} ", facts.len(), facts.mtime(), facts.mtime_nsec());
-        self.parts.push((path, facts.len()));
+        self.parts.push(part);
         Ok(())
     }
 
     pub fn is_in_last_part(&self, offset: u64) -> bool {
         self.parts
             .last()
-            .is_some_and(|(_, size)| offset >= self.size - size)
+            .is_some_and(|part| offset >= self.size - part.size)
     }
 
     pub fn unreadable(&self, why: impl Into<rdb::RdbError>) -> ImportError {
@@ -85,13 +126,13 @@ impl Input {
 
     pub fn read_from(&self, mut offset: u64) -> Result<Contents> {
         let mut all: Box<dyn Read> = Box::new(io::empty());
-        for (path, size) in &self.parts {
-            let skipped = offset.min(*size);
+        for part in &self.parts {
+            let skipped = offset.min(part.size);
             offset -= skipped;
-            let mut file = File::open(path).map_err(|error| self.unreadable(error))?;
-            file.seek(SeekFrom::Start(skipped))
+            let rest = part
+                .read_from(skipped)
                 .map_err(|error| self.unreadable(error))?;
-            all = Box::new(all.chain(file.take(size - skipped)));
+            all = Box::new(all.chain(rest));
         }
         Ok(BufReader::with_capacity(BUFFER, all))
     }

@@ -113,6 +113,9 @@ impl Import {
             ));
         }
         let directory = prepare_directory(&job, &parts)?;
+        if job.is_live() {
+            job.say("The source counts this import as a replica: it can satisfy WAIT and min-replicas-to-write there.");
+        }
         run(&job, directory, parts)
     }
 }

@@ -98,9 +98,10 @@ impl Replay<'_, '_, '_> {
     fn command(&mut self, command: Args) -> Result<()> {
         let copier = &mut *self.copier;
         match (&command[0][..], &command[1..]) {
-            // PFCOUNT is logged for the estimate that Redis caches.
+            // PFCOUNT is logged for the estimate that Redis caches, PFDEBUG for a change of encoding.
             (
-                b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT",
+                b"PING" | b"REPLCONF" | b"MULTI" | b"EXEC" | b"PUBLISH" | b"SPUBLISH" | b"PFCOUNT"
+                | b"PFDEBUG",
                 _,
             ) => return Ok(()),
             (b"SELECT", [db]) => {

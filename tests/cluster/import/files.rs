@@ -1,6 +1,7 @@
 //! Imports from RDB files and AOFs, sound and broken.
 
 use std::fs;
+use std::io::Read;
 use std::slice::from_ref;
 
 use redynamo::base::rng::Rng;
@@ -273,9 +274,64 @@ fn the_end_mark_of_a_diskless_transfer_is_no_damage_and_compression_is_named() {
     };
     let snapshot = b"REDIS0009\xfe\x00\x00\x01a\x03new\xff\0\0\0\0\0\0\0\0";
     node.wire().say("SET a old");
-    import("dump.rdb.gz", &[b"\x1f\x8b\x08\0"]).fails("gzip -d");
+    import("dump.rdb.bz2", &[b"BZh9"]).fails("bzip2 -d");
     import("damaged.rdb", &[snapshot, &[b'z'; 40]]).fails("beyond byte");
     assert_eq!(node.wire().say("GET a"), "old".into());
     import("dump.rdb", &[snapshot, &b"0a1f".repeat(10)]).succeeds();
     assert_eq!(node.wire().say("GET a"), "new".into());
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut packed = Vec::new();
+    let mut encoder = flate2::read::GzEncoder::new(bytes, flate2::Compression::fast());
+    encoder.read_to_end(&mut packed).unwrap();
+    packed
+}
+
+#[test]
+fn a_gzip_file_is_read_unless_it_is_damaged() {
+    let target = Cluster::of(1, &[]);
+    let node = &target.nodes[0];
+    let import = |bytes: &[u8]| {
+        fs::write(node.dir.with_file_name("file.gz"), bytes).unwrap();
+        Importer::start("file.gz", node, "--replace")
+    };
+    let snapshot = gzip(b"REDIS0009\xfe\x00\x00\x01a\x03new\xff\0\0\0\0\0\0\0\0");
+    import(&snapshot[..snapshot.len() - 1]).fails("gzip data is damaged");
+    let mut wrong_sum = snapshot.clone();
+    wrong_sum[snapshot.len() - 5] ^= 1;
+    import(&wrong_sum).fails("gzip data is damaged");
+    assert_eq!(node.wire().say("GET a"), Value::Nil);
+    for (more, value) in [
+        (Vec::new(), "new"),
+        (gzip(&aof("SELECT 0; APPEND a er")), "newer"),
+        (gzip(&b"0a1f".repeat(10)), "new"),
+    ] {
+        import(&[&snapshot[..], &more].concat()).succeeds();
+        assert_eq!(node.wire().say("GET a"), value.into());
+    }
+}
+
+#[test]
+fn the_forms_that_redis_8_logs_are_replayed() {
+    let target = Cluster::of(1, &[]);
+    let node = &target.nodes[0];
+    let import = |log: &str, words| {
+        fs::write(node.dir.with_file_name("log.aof"), aof(log)).unwrap();
+        Importer::start("log.aof", node, words).succeeds()
+    };
+    import(
+        "SET k KEEPTTL PXAT 1000; SET k v IFEQ KEEPTTL; PFADD p a; PFDEBUG TODENSE p; \
+         HSETEX h FIELDS 2 a 1 EX 1 PXAT 1000; HPERSIST h FIELDS 1 a; HSETEX h FIELDS 1 b 1 FNX; \
+         HSET h c 1; HPEXPIREAT h 1000 FIELDS 1 c NX",
+        "",
+    );
+    for (line, count) in [
+        ("TTL k", -1),
+        ("PFCOUNT p", 1),
+        ("HLEN h", 2),
+        ("HDEL h a b", 2),
+    ] {
+        assert_eq!(node.wire().say(line), Value::Int(count), "{line}");
+    }
 }
