@@ -259,44 +259,10 @@ impl Visit for Text {
 
 /// `20 Nov 2026 11:20:00.123`, UTC, of a time since 1970.
 fn timestamp(since: Duration) -> String {
-    const MONTHS: [&str; 12] = [
-        "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
-    ];
-    let seconds = since.as_secs();
-    let (year, month, day) = civil(seconds / 86_400);
-    let month = MONTHS.get(month.saturating_sub(1)).copied().unwrap_or("?");
-    let hour = seconds / 3600 % 24;
-    let minute = seconds / 60 % 60;
-    let second = seconds % 60;
-    format!(
-        "{day:02} {month} {year:04} {hour:02}:{minute:02}:{second:02}.{:03}",
-        since.subsec_millis()
-    )
-}
-
-/// Year, month from 1 and day from 1 of a day since 1970, in the Gregorian calendar. Years are counted from March, so
-/// that the leap day is the last of its year.
-fn civil(days: u64) -> (u64, usize, u64) {
-    const DAYS_OF_400_YEARS: u64 = 146_097;
-    // Rounds of 400 years begin on 1 March: 1970-01-01 is day 719,468 of the one that began in year 0.
-    let days = days.saturating_add(719_468);
-    let day_of_round = days % DAYS_OF_400_YEARS;
-    let year_of_round =
-        (day_of_round - day_of_round / 1460 + day_of_round / 36_524 - day_of_round / 146_096) / 365;
-    let day_of_year =
-        day_of_round - (365 * year_of_round + year_of_round / 4 - year_of_round / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let (month, next_year) = if month_from_march < 10 {
-        (month_from_march + 3, 0)
-    } else {
-        (month_from_march - 9, 1)
-    };
-    (
-        days / DAYS_OF_400_YEARS * 400 + year_of_round + next_year,
-        usize::try_from(month).unwrap_or(0),
-        day,
-    )
+    let time = jiff::Timestamp::UNIX_EPOCH
+        .checked_add(since)
+        .unwrap_or(jiff::Timestamp::MAX);
+    time.strftime("%d %b %Y %H:%M:%S%.3f").to_string()
 }
 
 #[cfg(test)]

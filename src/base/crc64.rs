@@ -1,26 +1,8 @@
 //! The CRC-64 of Redis' dumps: Jones polynomial, reflected, initial value 0.
 
-const TABLE: [u64; 256] = table();
+use crc::{CRC_64_REDIS, Crc, Table};
 
-const fn table() -> [u64; 256] {
-    let mut table = [0; 256];
-    let mut at = 0;
-    while at < 256 {
-        let mut value = at as u64;
-        let mut bit = 0;
-        while bit < 8 {
-            value = if value & 1 == 1 {
-                value >> 1 ^ 0x95AC_9329_AC4B_C9B5
-            } else {
-                value >> 1
-            };
-            bit += 1;
-        }
-        table[at] = value;
-        at += 1;
-    }
-    table
-}
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// The checksum of `text`.
 pub fn crc64(text: &[u8]) -> u64 {
@@ -29,9 +11,10 @@ pub fn crc64(text: &[u8]) -> u64 {
 
 /// The checksum of the bytes that gave `sum`, followed by `text`.
 pub fn extend(sum: u64, text: &[u8]) -> u64 {
-    text.iter().fold(sum, |sum, byte| {
-        sum >> 8 ^ TABLE[usize::from(sum as u8 ^ byte)]
-    })
+    // The crate reflects an initial value, and a sum is reflected already.
+    let mut digest = CRC.digest_with_initial(sum.reverse_bits());
+    digest.update(text);
+    digest.finalize()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Basics for all modules: ids, numbers, byte codecs, limits. Only `std` and `bytes` below this
+//! Basics for all modules: ids, numbers, byte codecs, limits. Only `std`, `bytes` and checksums below this
 //! line; no async, no clocks, no locks, nothing that can block.
 
 pub mod budget;
@@ -14,7 +14,6 @@ pub mod lanes;
 pub mod latency;
 pub mod limits;
 pub mod num;
-pub mod rdb;
 pub mod rng;
 pub mod scratch;
 pub mod sha1;

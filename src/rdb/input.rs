@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{RdbError, lzf};
 use crate::base::crc64;
+use crate::base::limits::MAX_STRING_BYTES;
 
 /// Most bytes allocated on the word of a length alone.
 const TRUSTED: u64 = 1 << 20;
@@ -153,5 +154,37 @@ impl<R: Read> Input<R> {
             self.part(&mut text, TRUSTED)?;
         }
         Ok(())
+    }
+}
+
+/// The string that begins at `at` in a payload, and where it ends.
+pub fn read_string(payload: &[u8], at: usize) -> Option<(Bytes, usize)> {
+    let mut input = Input::new(payload.get(at..)?, MAX_STRING_BYTES as u64);
+    Some((input.string().ok()?, at + input.position as usize))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_form_of_a_string_is_read_and_a_cut_one_is_refused() {
+        for (dump, text) in [
+            (&b"\x03abc"[..], "abc"),
+            (b"\x40\x03abc", "abc"),
+            (b"\x80\0\0\0\x03abc", "abc"),
+            (b"\xc0\xff", "-1"),
+            (b"\xc1\x00\x01", "256"),
+            (b"\xc2\0\0\x01\0", "65536"),
+            // "a", then eleven bytes copied from one back.
+            (b"\xc3\x05\x0c\x00a\xe0\x02\x00", "aaaaaaaaaaaa"),
+        ] {
+            assert_eq!(
+                read_string(dump, 0),
+                Some((text.into(), dump.len())),
+                "{text}"
+            );
+            assert_eq!(read_string(&dump[..dump.len() - 1], 0), None, "{text}");
+        }
     }
 }

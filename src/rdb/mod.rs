@@ -21,6 +21,7 @@ use std::io;
 
 use bytes::Bytes;
 
+pub use input::read_string;
 pub use payload::DumpPayload;
 pub use reader::{SnapshotKey, SnapshotReader, SnapshotRecord, is_snapshot};
 

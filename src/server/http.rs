@@ -2,6 +2,8 @@
 //!
 //! Deliberately absent: bodies, which nothing here takes; more than one request per connection; compression.
 
+use httparse::Status::{Complete, Partial};
+
 /// The most bytes that a request's head may have.
 pub const MAX_HEAD: usize = 8 * 1024;
 
@@ -57,65 +59,25 @@ impl Status {
 
 /// Reads the head of a request from the front of what has come so far.
 pub fn parse(bytes: &[u8]) -> Parsed<'_> {
-    let Some(end) = end_of_head(bytes).filter(|end| *end <= MAX_HEAD) else {
-        return if bytes.len() >= MAX_HEAD {
-            Parsed::Refused(Status::TooLarge)
-        } else {
-            hopeless_or_partial(bytes)
-        };
-    };
-    let head = bytes.get(..end).and_then(|head| str::from_utf8(head).ok());
-    let line = head
-        .and_then(|head| head.lines().next())
-        .unwrap_or_default();
-    request(line).map_or(Parsed::Refused(Status::BadRequest), Parsed::Whole)
-}
-
-/// What does not begin as a request is refused without waiting for its end.
-fn hopeless_or_partial(bytes: &[u8]) -> Parsed<'_> {
-    let line = bytes
-        .split(|byte| *byte == b'\n')
-        .next()
-        .unwrap_or_default();
-    let line_is_whole = line.len() < bytes.len();
-    let line = line.strip_suffix(b"\r").unwrap_or(line);
-    let hopeful = match str::from_utf8(line) {
-        Ok(line) if line_is_whole => request(line).is_some(),
-        Ok(line) => is_printable(line),
-        Err(_) => false,
-    };
-    if hopeful {
-        Parsed::Partial
-    } else {
-        Parsed::Refused(Status::BadRequest)
+    // The empty line does not count towards the limit.
+    let head = bytes.get(..MAX_HEAD + 4).unwrap_or(bytes);
+    let mut fields = vec![httparse::EMPTY_HEADER; memchr::memchr_iter(b'\n', head).count()];
+    let mut request = httparse::Request::new(&mut fields);
+    // No field is used, so a health check with a malformed one is answered.
+    let parsed = httparse::ParserConfig::default()
+        .ignore_invalid_headers_in_requests(true)
+        .parse_request(&mut request, head);
+    match (parsed, request.method, request.path) {
+        (Ok(Partial), ..) if bytes.len() < MAX_HEAD => Parsed::Partial,
+        (Ok(Partial), ..) => Parsed::Refused(Status::TooLarge),
+        (Ok(Complete(_)), Some(method), Some(target))
+            if target.starts_with('/') && method.bytes().all(|byte| byte.is_ascii_uppercase()) =>
+        {
+            let path = target.split_once('?').map_or(target, |(path, _)| path);
+            Parsed::Whole(HttpRequest { method, path })
+        }
+        _ => Parsed::Refused(Status::BadRequest),
     }
-}
-
-/// The first line: method, target, version.
-fn request(line: &str) -> Option<HttpRequest<'_>> {
-    let mut words = line.split(' ');
-    let (method, target, version) = (words.next()?, words.next()?, words.next()?);
-    let path = target
-        .split('?')
-        .next()
-        .filter(|path| path.starts_with('/'))?;
-    let fits = words.next().is_none()
-        && matches!(version, "HTTP/1.1" | "HTTP/1.0")
-        && !method.is_empty()
-        && method.bytes().all(|byte| byte.is_ascii_uppercase())
-        && is_printable(line);
-    fits.then_some(HttpRequest { method, path })
-}
-
-fn is_printable(line: &str) -> bool {
-    line.bytes().all(|byte| matches!(byte, b' '..=b'~'))
-}
-
-/// Where the empty line after the fields begins; lines may end without CR, as people type them.
-fn end_of_head(bytes: &[u8]) -> Option<usize> {
-    let crlf = memchr::memmem::find(bytes, b"\r\n\r\n");
-    let lf = memchr::memmem::find(bytes, b"\n\n");
-    crlf.into_iter().chain(lf).min()
 }
 
 /// A response; to HEAD without its body.

@@ -9,8 +9,7 @@ use super::state::{Name, Table};
 use super::wire::{Args, args, one_line};
 use crate::base::id::Db;
 use crate::base::limits::MAX_KEY_BYTES;
-use crate::base::rdb::read_string;
-use crate::rdb::DumpPayload;
+use crate::rdb::{DumpPayload, read_string};
 use crate::resp::Reply;
 
 /// The database under which the state files libraries; no client can select it.

@@ -482,7 +482,7 @@ fn read_dump(payload: &Bytes) -> Result<Vec<Bytes>, CommandError> {
         if body.get(at) != Some(&OPCODE) {
             return Err("ERR given type is not a function".into());
         }
-        let (text, next) = crate::base::rdb::read_string(body, at + 1).ok_or(CUT)?;
+        let (text, next) = crate::rdb::read_string(body, at + 1).ok_or(CUT)?;
         codes.push(text);
         at = next;
     }

@@ -135,14 +135,15 @@ async fn post(collector: &str, body: &str) -> io::Result<()> {
     stream.write_all(body.as_bytes()).await?;
     let mut answer = Vec::new();
     stream.take(ANSWER_BYTES).read_to_end(&mut answer).await?;
-    let line = String::from_utf8_lossy(&answer)
-        .lines()
-        .next()
-        .unwrap_or_default()
-        .to_owned();
-    match line.split(' ').nth(1) {
-        Some(status) if status.starts_with('2') => Ok(()),
-        _ => Err(io::Error::other(format!("it answers '{line}'"))),
+    let status_line = answer.split_inclusive(|byte| *byte == b'\n').next();
+    let mut response = httparse::Response::new(&mut []);
+    response
+        .parse(status_line.unwrap_or_default())
+        .map_err(|_| io::Error::other("its answer is not HTTP"))?;
+    match response.code {
+        Some(200..300) => Ok(()),
+        Some(code) => Err(io::Error::other(format!("it answers with status {code}"))),
+        None => Err(ErrorKind::UnexpectedEof.into()),
     }
 }
 
