@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use divan::{Bencher, black_box};
 use redis_protocol::resp2;
 use redynamo::resp::{Decoder, Limits, Protocol, Reply, encode};
+use redynamo::ring::Slot;
 
 const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$16\r\nkey:000000012345\r\n";
 const VALUE: [u8; 100] = [b'v'; 100];
@@ -133,4 +134,20 @@ fn encode_array_of_100_bulks(bencher: Bencher) {
         bencher,
         &Reply::array((0..100).map(|_| Reply::bulk(Bytes::from_static(&VALUE[..16])))),
     );
+}
+
+const KEYS: [&str; 3] = [
+    "key:000000012345",
+    "session:6f1c2a9e-7b3d-4e58-9a10-c4d2e8f7b605",
+    "{user:1000}:following",
+];
+
+#[divan::bench(args = KEYS)]
+fn slot(key: &str) -> Slot {
+    Slot::of(black_box(key).as_bytes())
+}
+
+#[divan::bench(args = KEYS)]
+fn slot_by_peer(key: &str) -> u16 {
+    redis_protocol::redis_keyslot(black_box(key).as_bytes())
 }

@@ -1,23 +1,23 @@
-//! A client as small as the subcommands need it: one command, one reply, in RESP3.
+//! The client of the command line: a blocking [`Connection`] to a node or a Redis, and the login of the subcommands.
 
-use std::io::{self, BufRead, BufReader, Error, ErrorKind, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Error, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use bytes::Bytes;
+use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
 use super::error_code::ErrorCode;
 use super::survey::{Entrance, Own};
-use crate::base::num::parse_i64;
 use crate::commands::core::session::DEFAULT_USER;
 use crate::resp::Reply;
+use crate::resp::client_side::{read_reply, write_command};
 pub use crate::resp::parts::{field, int, items, text};
 
-/// Nothing that is asked here has a longer answer, or a deeper one.
+pub const BUFFER: usize = 64 << 10;
+/// No reply to a subcommand has a longer string.
 const MAX_BYTES: usize = 64 << 20;
-const MAX_DEPTH: usize = 16;
 
 /// The kind of error by which a node says that it is starting.
 pub const STARTING: ErrorKind = ErrorKind::ResourceBusy;
@@ -27,34 +27,102 @@ pub trait Duplex: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Duplex for T {}
 
-/// A socket on which nothing may take longer than `timeout`.
-pub fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let mut connected = Err(Error::new(ErrorKind::NotFound, "no such address"));
     let unresolved = |error| Error::new(ErrorKind::NotFound, error);
     for candidate in address.to_socket_addrs().map_err(unresolved)? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&candidate, timeout));
     }
-    let socket = connected?;
-    socket.set_read_timeout(Some(timeout))?;
-    socket.set_write_timeout(Some(timeout))?;
-    Ok(socket)
+    connected
 }
 
-/// Connects to a node; nothing may take longer than `timeout`.
-pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Box<dyn Duplex>> {
-    if entrance.address.contains('/') {
-        let socket = UnixStream::connect(&entrance.address)?;
-        socket.set_read_timeout(Some(timeout))?;
-        socket.set_write_timeout(Some(timeout))?;
-        return Ok(Box::new(socket));
+/// The host of `host:port`, without brackets.
+pub fn host(address: &str) -> &str {
+    address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host)
+        .trim_matches(['[', ']'])
+}
+
+enum Socket {
+    Tcp(TcpStream),
+    Unix(UnixStream),
+}
+
+/// A connection over TCP, TLS or a Unix socket.
+pub struct Connection {
+    pub input: BufReader<Box<dyn Duplex>>,
+    /// The most bytes that a string in a reply may have.
+    longest: usize,
+    /// A second handle, for setting timeouts.
+    socket: Socket,
+}
+
+impl Connection {
+    /// Connects without logging in; no step may take longer than `timeout`.
+    pub fn open(entrance: &Entrance, timeout: Duration) -> io::Result<Connection> {
+        let connection = if entrance.address.contains('/') {
+            Connection::over(UnixStream::connect(&entrance.address)?)?
+        } else {
+            let socket = dial(&entrance.address, timeout)?;
+            socket.set_nodelay(true)?;
+            let mut stream: Box<dyn Duplex> = Box::new(socket.try_clone()?);
+            if let Some(tls) = &entrance.tls {
+                let name = ServerName::try_from(host(&entrance.address).to_owned())
+                    .unwrap_or(socket.peer_addr()?.ip().into());
+                let session = ClientConnection::new(tls.clone(), name).map_err(Error::other)?;
+                stream = Box::new(StreamOwned::new(session, stream));
+            }
+            Connection::new(stream, Socket::Tcp(socket))
+        };
+        connection.set_timeouts(timeout, timeout)?;
+        Ok(connection)
     }
-    let socket = dial(&entrance.address, timeout)?;
-    let Some(tls) = &entrance.tls else {
-        return Ok(Box::new(socket));
-    };
-    let session = ClientConnection::new(tls.clone(), socket.peer_addr()?.ip().into())
-        .map_err(Error::other)?;
-    Ok(Box::new(StreamOwned::new(session, socket)))
+
+    /// Uses a socket that is connected already, without timeouts.
+    pub fn over(socket: UnixStream) -> io::Result<Connection> {
+        Ok(Connection::new(
+            Box::new(socket.try_clone()?),
+            Socket::Unix(socket),
+        ))
+    }
+
+    fn new(stream: Box<dyn Duplex>, socket: Socket) -> Connection {
+        Connection {
+            input: BufReader::with_capacity(BUFFER, stream),
+            longest: usize::MAX,
+            socket,
+        }
+    }
+
+    pub fn set_timeouts(&self, read: Duration, write: Duration) -> io::Result<()> {
+        let (read, write) = (Some(read), Some(write));
+        match &self.socket {
+            Socket::Tcp(it) => it.set_read_timeout(read).and(it.set_write_timeout(write)),
+            Socket::Unix(it) => it.set_read_timeout(read).and(it.set_write_timeout(write)),
+        }
+    }
+
+    pub fn output(&mut self) -> impl Write {
+        BufWriter::with_capacity(BUFFER, self.input.get_mut())
+    }
+
+    pub fn send<A: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[A]>]) -> io::Result<()> {
+        let mut out = self.output();
+        commands
+            .iter()
+            .try_for_each(|command| write_command(&mut out, command.as_ref()))?;
+        out.flush()
+    }
+
+    pub fn reply(&mut self) -> io::Result<Reply> {
+        read_reply(&mut self.input, self.longest)
+    }
+
+    pub fn ask(&mut self, command: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
+        self.send(&[command])?;
+        self.reply()
+    }
 }
 
 /// Adds advice to the error for a connection that the node closed at the first request.
@@ -85,7 +153,7 @@ pub fn silent_for(timeout: Duration, error: Error) -> Error {
 
 /// A connection to a node.
 pub struct NodeClient {
-    stream: BufReader<Box<dyn Duplex>>,
+    connection: Connection,
     timeout: Duration,
 }
 
@@ -93,7 +161,10 @@ impl NodeClient {
     /// Connects and logs in; nothing may take longer than `timeout`.
     pub fn connect(entrance: &Entrance, timeout: Duration) -> io::Result<NodeClient> {
         let mut client = NodeClient {
-            stream: BufReader::new(open(entrance, timeout)?),
+            connection: Connection {
+                longest: MAX_BYTES,
+                ..Connection::open(entrance, timeout)?
+            },
             timeout,
         };
         let mut words = vec!["HELLO", "3"];
@@ -134,26 +205,21 @@ impl NodeClient {
     }
 
     fn exchange(&mut self, words: &[&str]) -> io::Result<Reply> {
-        let mut request = format!("*{}\r\n", words.len());
-        words
-            .iter()
-            .for_each(|word| request.push_str(&format!("${}\r\n{word}\r\n", word.len())));
-        let written = self.stream.get_mut().write_all(request.as_bytes());
-        written
-            .and_then(|()| read(&mut self.stream, MAX_DEPTH))
+        self.connection
+            .ask(words)
             .map_err(|error| silent_for(self.timeout, error))
     }
 
     /// Sends `SYNC`. Returns the reply, and the connection, on which the snapshot follows.
     pub fn sync(mut self) -> io::Result<(Reply, impl BufRead)> {
-        self.stream.get_mut().write_all(b"SYNC\r\n")?;
+        self.connection.send(&[["SYNC"]])?;
         // The node sends line feeds while it prepares the snapshot.
-        while self.stream.fill_buf()?.starts_with(b"\n") {
-            self.stream.consume(1);
+        while self.connection.input.fill_buf()?.starts_with(b"\n") {
+            self.connection.input.consume(1);
         }
-        match read(&mut self.stream, MAX_DEPTH)? {
+        match self.connection.reply()? {
             Reply::Error(text) => Err(Error::other(String::from_utf8_lossy(&text).into_owned())),
-            reply => Ok((reply, self.stream)),
+            reply => Ok((reply, self.connection.input)),
         }
     }
 }
@@ -170,118 +236,4 @@ fn admitted(error: Error) -> Error {
         _ => return error,
     };
     Error::new(ErrorKind::PermissionDenied, why)
-}
-
-/// A reply that may hold whole values.
-pub fn read_any_size(input: &mut impl BufRead) -> io::Result<Reply> {
-    read_within(input, MAX_DEPTH, usize::MAX)
-}
-
-fn read(input: &mut impl BufRead, depth: usize) -> io::Result<Reply> {
-    read_within(input, depth, MAX_BYTES)
-}
-
-fn read_within(input: &mut impl BufRead, depth: usize, longest: usize) -> io::Result<Reply> {
-    let mut line = Vec::new();
-    input.take(MAX_BYTES as u64).read_until(b'\n', &mut line)?;
-    let line = line.strip_suffix(b"\r\n").ok_or(ErrorKind::UnexpectedEof)?;
-    let (mark, rest) = line.split_first().ok_or_else(odd)?;
-    let number = || parse_i64(rest).ok_or_else(odd);
-    Ok(match mark {
-        b'+' => Reply::Simple(Bytes::copy_from_slice(rest)),
-        b'-' => Reply::Error(Bytes::copy_from_slice(rest)),
-        b':' => Reply::Int(number()?),
-        b'_' => Reply::Nil,
-        b'#' => Reply::Bool(rest == b"t"),
-        b',' => Reply::Double(
-            str::from_utf8(rest)
-                .ok()
-                .and_then(|text| text.parse().ok())
-                .ok_or_else(odd)?,
-        ),
-        b'$' => bulk(input, number()?, longest)?.map_or(Reply::Nil, Reply::Bulk),
-        // Three letters say of which kind a text is.
-        b'=' => bulk(input, number()?, longest)?.map_or(Reply::Nil, |text| {
-            Reply::Bulk(text.slice(text.len().min(4)..))
-        }),
-        b'*' | b'~' => Reply::Array(many(input, number()?, depth, longest)?),
-        b'%' => {
-            let mut parts = many(input, number()?.saturating_mul(2), depth, longest)?.into_iter();
-            Reply::Map(std::iter::from_fn(|| Some((parts.next()?, parts.next()?))).collect())
-        }
-        _ => return Err(odd()),
-    })
-}
-
-fn bulk(input: &mut impl Read, length: i64, longest: usize) -> io::Result<Option<Bytes>> {
-    let Ok(length) = usize::try_from(length) else {
-        return Ok(None);
-    };
-    if length > longest {
-        return Err(odd());
-    }
-    let mut bytes = Vec::with_capacity(length.min(MAX_BYTES));
-    input.take(length as u64).read_to_end(&mut bytes)?;
-    input.read_exact(&mut [0; 2])?;
-    Ok(Some(bytes.into()))
-}
-
-fn many(
-    input: &mut impl BufRead,
-    count: i64,
-    depth: usize,
-    longest: usize,
-) -> io::Result<Vec<Reply>> {
-    let depth = depth.checked_sub(1).ok_or_else(odd)?;
-    (0..count)
-        .map(|_| read_within(input, depth, longest))
-        .collect()
-}
-
-/// The error for bytes that are no reply.
-pub fn odd() -> Error {
-    Error::new(ErrorKind::InvalidData, "this is no answer of a node")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::commands::core::session::Protocol;
-    use crate::resp::encode;
-    use bytes::BytesMut;
-
-    #[test]
-    fn what_nodes_encode_is_read_and_anything_else_is_an_error() {
-        let reply = Reply::map([
-            (
-                "a",
-                Reply::array([
-                    Reply::Int(-7),
-                    Reply::Nil,
-                    Reply::Bool(true),
-                    Reply::Double(1.5),
-                ]),
-            ),
-            ("b", Reply::bulk("two\r\nlines")),
-        ]);
-        let mut wire = BytesMut::new();
-        encode(&reply, Protocol::Resp3, &mut wire);
-        let got = read(&mut &wire[..], MAX_DEPTH).unwrap();
-        assert_eq!(got, reply);
-        assert_eq!(
-            (int(&items(field(&got, "a"))[0]), text(field(&got, "b"))),
-            (Some(-7), "two\r\nlines".to_owned())
-        );
-        assert_eq!(field(&got, "c"), &Reply::Nil);
-        for end in 0..wire.len() {
-            assert!(read(&mut &wire[..end], MAX_DEPTH).is_err(), "{end}");
-        }
-        let deep = "*1\r\n".repeat(100);
-        for wrong in ["", "\r\n", "?\r\n", ":x\r\n", "$99999999999\r\n", &deep] {
-            assert!(
-                read(&mut wrong.as_bytes(), MAX_DEPTH).is_err(),
-                "{wrong:.20}"
-            );
-        }
-    }
 }

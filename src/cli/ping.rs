@@ -1,23 +1,21 @@
-//! Asking a node whether it answers, without a client library, and waiting until it is ready.
+//! Asking a node whether it answers, and waiting until it is ready.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::client::{hung_up, odd, open, silent_for};
+use super::client::{Connection, hung_up, silent_for};
 use super::error_code::ErrorCode;
 use super::mistakes::with_cure;
 use super::output::eprint_line;
 use super::survey::{Entrance, Own, connect};
 use crate::resp::Reply;
-
-/// Longest answer that is read: an error's text, not data.
-const MAX_ANSWER_BYTES: u64 = 1024;
+use crate::resp::client_side::not_a_reply;
 
 /// What a node answers to PING: a line of RESP without its end, as `+PONG`.
 pub fn ping(entrance: &Entrance, timeout: Duration) -> io::Result<String> {
-    open(entrance, timeout)
-        .and_then(|stream| ask(stream).map_err(|error| silent_for(timeout, error)))
+    Connection::open(entrance, timeout)
+        .and_then(|connection| ask(connection).map_err(|error| silent_for(timeout, error)))
         .map_err(|error| with_cure(entrance, hung_up(entrance, error)))
 }
 
@@ -79,22 +77,18 @@ pub fn is_serving(answer: &str) -> bool {
     answer == "+PONG" || matches!(code, Some(ErrorCode::NoAuth | ErrorCode::NoPermission))
 }
 
-fn ask(mut stream: impl Read + Write) -> io::Result<String> {
-    stream.write_all(b"PING\r\n")?;
-    let mut answer = String::new();
-    BufReader::new(stream.take(MAX_ANSWER_BYTES)).read_line(&mut answer)?;
-    if answer.is_empty() {
-        return Err(io::ErrorKind::UnexpectedEof.into());
+fn ask(mut connection: Connection) -> io::Result<String> {
+    match connection.ask(&["PING"])? {
+        Reply::Simple(text) => Ok(format!("+{}", String::from_utf8_lossy(&text))),
+        Reply::Error(text) => Ok(format!("-{}", String::from_utf8_lossy(&text))),
+        _ => Err(not_a_reply()),
     }
-    if !answer.starts_with(['+', '-']) {
-        return Err(odd());
-    }
-    Ok(answer.trim_end().to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
     fn answered(answer: &'static [u8]) -> io::Result<String> {
@@ -102,9 +96,9 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
-            let mut asked = [0; 6];
+            let mut asked = [0; 14];
             stream.read_exact(&mut asked).unwrap();
-            assert_eq!(&asked, b"PING\r\n");
+            assert_eq!(&asked, b"*1\r\n$4\r\nPING\r\n");
             stream.write_all(answer).unwrap();
         });
         let result = ping(

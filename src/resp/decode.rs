@@ -8,8 +8,8 @@
 //! Deliberately absent: every RESP type but an array of bulk strings. Redis takes nothing else from a client, and so
 //! there is nothing to nest.
 //!
-//! The redis-protocol crate has no inline commands or limits, and overflows its stack on nested arrays, so it is only
-//! an oracle in tests.
+//! The redis-protocol crate has no inline commands or limits, and overflows its stack on nested arrays, so it does not
+//! decode requests. `benches/resp.rs` compares the speed of both.
 
 mod counting;
 

@@ -24,12 +24,6 @@ pub fn encode(reply: &Reply, protocol: Protocol, out: &mut BytesMut) {
     encode_at(reply, protocol, 0, out);
 }
 
-/// Appends a command, as a client sends it.
-pub fn encode_command(words: &[&[u8]], out: &mut BytesMut) {
-    header(b'*', words.len(), out);
-    words.iter().for_each(|word| bulk(word, out));
-}
-
 fn encode_at(reply: &Reply, protocol: Protocol, depth: usize, out: &mut BytesMut) {
     let resp3 = protocol == Protocol::Resp3;
     match reply {

@@ -95,6 +95,8 @@ pub fn hashtag(key: &[u8]) -> &[u8] {
 }
 
 /// CRC-16/XMODEM: polynomial 0x1021, initial value 0, nothing reflected.
+///
+/// `redis_keyslot` of redis-protocol takes one byte at a time and about three times as long; `benches/resp.rs` compares them.
 fn crc16(bytes: &[u8]) -> u16 {
     // Each step waits for the one before, and a command needs its key's slot several times: so four bytes at a time.
     let (quads, rest) = bytes.as_chunks::<4>();

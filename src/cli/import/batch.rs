@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io::{self, Read, Seek, Write};
 
 use smallvec::{SmallVec, smallvec};
 
 use super::state::{NEVER, Name};
-use super::wire::{Args, write_bulk, write_command, write_header};
+use super::wire::Args;
+use crate::resp::client_side::{stream_command, write_command};
 use crate::ring::slot::hashtag;
 
 /// One command for the target.
@@ -46,19 +47,16 @@ impl TargetCommand {
         if self.replaces {
             write_command(out, &[b"DEL", &self.keys[0].key[..]])?;
         }
-        write_header(out, b'*', self.args.len() as u64)?;
-        for (at, word) in self.args.iter().enumerate() {
-            match self.value_file.as_ref() {
-                Some(mut file) if at == 2 => {
-                    file.rewind()?;
-                    write_header(out, b'$', file.metadata()?.len())?;
-                    io::copy(&mut file, out)?;
-                    out.write_all(b"\r\n")?;
-                }
-                _ => write_bulk(out, word)?,
-            }
-        }
-        Ok(())
+        let Some(mut file) = self.value_file.as_ref() else {
+            return write_command(out, &self.args);
+        };
+        file.rewind()?;
+        let length = file.metadata()?.len();
+        let words = self.args.iter().enumerate().map(|(at, word)| match at {
+            2 => (length, Box::new(file) as Box<dyn Read>),
+            _ => (word.len() as u64, Box::new(&word[..]) as Box<dyn Read>),
+        });
+        stream_command(out, words)
     }
 }
 

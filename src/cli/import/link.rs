@@ -61,7 +61,8 @@ impl Link {
             // A source that came back empty must not erase the copy.
             ["+FULLRESYNC", id, _] if !history.is_empty() && id != history => {
                 return Err(ImportError::CannotResume(
-                    "the source has a new replication id, as after a restart",
+                    "the source has a new replication id: either the import was paused for longer than the source's \
+                     repl-backlog-ttl, or the source has restarted or failed over",
                 ));
             }
             ["+FULLRESYNC", id, offset] => {
@@ -187,7 +188,7 @@ impl Link {
     fn receive_until_break(&mut self, spool: &Spool) -> Result<()> {
         let broken = |error| self.primary.broken(error);
         self.connection
-            .set_read_timeout(ACK_EVERY)
+            .set_timeouts(ACK_EVERY, SILENCE)
             .map_err(broken)?;
         let (mut heard, mut ack_due, mut writer) = (Instant::now(), Instant::now(), spool.writer());
         while !spool.is_closed() {

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::ops::RangeInclusive;
 
 use super::error::{ImportError, RESHARDED, Result};
-use super::wire::{Args, Connection, args, bulk, describe, host, info_field, one_line};
+use super::wire::{Args, Connection, args, bulk, describe, host, info_field, log_in, one_line};
 use crate::cli::client::{items, text};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
@@ -186,7 +186,7 @@ impl Primary {
     }
 
     pub fn connect(&self) -> Result<Connection> {
-        Connection::open(&self.entrance).map_err(|error| self.broken(error))
+        log_in(&self.entrance).map_err(|error| self.broken(error))
     }
 
     /// Lends a connection. After an error it is closed, since replies may be outstanding.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::batch::{TargetCommand, Unit, queued, runs, schedule, write_lane};
 use super::error::{ImportError, Result};
 use super::job::Job;
-use super::wire::{Args, Connection, args, bulk, describe, info_field, one_line};
+use super::wire::{Args, Connection, args, bulk, describe, info_field, log_in, one_line};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::cli::client::{field, int, items, text};
 use crate::cli::error_code::ErrorCode;
@@ -119,8 +119,8 @@ fn checked(reply: io::Result<Reply>) -> Result<Reply, Failure> {
 
 fn open(entrance: &Entrance, own: Option<&OwnNode>) -> Result<Connection, Failure> {
     let opened = match own {
-        Some(own) => own.connect().map(Connection::over),
-        None => Connection::open(entrance),
+        Some(own) => own.connect().and_then(Connection::over),
+        None => log_in(entrance),
     };
     let mut node = opened.map_err(|error| {
         let why = format!("{}: {}", entrance.address, describe(&error));

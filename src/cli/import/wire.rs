@@ -1,26 +1,22 @@
-//! RESP as the importer needs it: pipelines of binary commands, and the commands of an AOF or a replication stream.
+//! The importer's login and its reading of replies, and the commands of an AOF or a replication stream.
 
-use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
-use std::net::TcpStream;
-use std::os::unix::net::UnixStream;
+use std::io::{self, BufRead, ErrorKind, Read};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustls::pki_types::ServerName;
-use rustls::{ClientConnection, StreamOwned};
 
 use crate::base::num::parse_u64;
-use crate::cli::client::{self, Duplex};
+pub use crate::cli::client::{BUFFER, Connection, host};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
 use crate::commands::core::session::DEFAULT_USER;
 use crate::rdb;
 use crate::resp::Reply;
+use crate::tls::certificate_refusal;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Redis' default `repl-timeout`.
 pub const SILENCE: Duration = Duration::from_secs(60);
-pub const BUFFER: usize = 64 << 10;
 
 /// A command with its arguments.
 pub type Args = Vec<Bytes>;
@@ -31,100 +27,33 @@ macro_rules! args {
 }
 pub(super) use args;
 
-pub struct Connection {
-    pub input: BufReader<Box<dyn Duplex>>,
-    /// For setting timeouts; a connection within the process has none.
-    socket: Option<TcpStream>,
-}
-
-impl Connection {
-    /// Connects and logs in. A refused login is `PermissionDenied`.
-    pub fn open(entrance: &Entrance) -> io::Result<Connection> {
-        let socket = client::dial(&entrance.address, CONNECT_TIMEOUT)?;
-        socket.set_nodelay(true)?;
-        let stream: Box<dyn Duplex> = match &entrance.tls {
-            None => Box::new(socket.try_clone()?),
-            Some(tls) => {
-                let name = ServerName::try_from(host(&entrance.address).to_owned())
-                    .map_err(io::Error::other)?;
-                let session = ClientConnection::new(tls.clone(), name).map_err(io::Error::other)?;
-                Box::new(StreamOwned::new(session, socket.try_clone()?))
+/// Connects and logs in, without `HELLO`, which old servers lack. A refused login is `PermissionDenied`.
+pub fn log_in(entrance: &Entrance) -> io::Result<Connection> {
+    let mut connection = Connection::open(entrance, CONNECT_TIMEOUT)?;
+    let greeting = match (
+        entrance
+            .user
+            .as_deref()
+            .filter(|user| *user != DEFAULT_USER),
+        &entrance.password,
+    ) {
+        (None, None) => vec!["PING"],
+        (None, Some(password)) => vec!["AUTH", password],
+        (Some(user), password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
+    };
+    if let Reply::Error(why) = connection.ask(&greeting)? {
+        let denied = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
+        // The server's own text may quote the password.
+        return Err(match ErrorCode::of_text(&why) {
+            ErrorCode::NoAuth => denied("it wants a password"),
+            ErrorCode::WrongPassword | ErrorCode::Generic if greeting.len() > 1 => {
+                denied("the user or password is wrong")
             }
-        };
-        let mut connection = Connection {
-            input: BufReader::with_capacity(BUFFER, stream),
-            socket: None,
-        };
-        let greeting = match (
-            entrance
-                .user
-                .as_deref()
-                .filter(|user| *user != DEFAULT_USER),
-            &entrance.password,
-        ) {
-            (None, None) => vec!["PING"],
-            (None, Some(password)) => vec!["AUTH", password],
-            (Some(user), password) => vec!["AUTH", user, password.as_deref().unwrap_or_default()],
-        };
-        if let Reply::Error(why) = connection.ask(&greeting)? {
-            let denied = |why: &str| io::Error::new(ErrorKind::PermissionDenied, why);
-            // The server's own text may quote the password.
-            return Err(match ErrorCode::of_text(&why) {
-                ErrorCode::NoAuth => denied("it wants a password"),
-                ErrorCode::WrongPassword | ErrorCode::Generic if greeting.len() > 1 => {
-                    denied("the user or password is wrong")
-                }
-                _ => io::Error::other(one_line(&why)),
-            });
-        }
-        socket.set_write_timeout(Some(SILENCE))?;
-        connection.socket = Some(socket);
-        connection.set_read_timeout(SILENCE)?;
-        Ok(connection)
+            _ => io::Error::other(one_line(&why)),
+        });
     }
-
-    /// A connection that needs no login.
-    pub fn over(socket: UnixStream) -> Connection {
-        Connection {
-            input: BufReader::with_capacity(BUFFER, Box::new(socket)),
-            socket: None,
-        }
-    }
-
-    pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.socket
-            .as_ref()
-            .map_or(Ok(()), |socket| socket.set_read_timeout(Some(timeout)))
-    }
-
-    pub fn output(&mut self) -> impl Write {
-        BufWriter::with_capacity(BUFFER, self.input.get_mut())
-    }
-
-    pub fn send<A: AsRef<[u8]>>(&mut self, commands: &[impl AsRef<[A]>]) -> io::Result<()> {
-        let mut out = self.output();
-        commands
-            .iter()
-            .try_for_each(|command| write_command(&mut out, command.as_ref()))?;
-        out.flush()
-    }
-
-    pub fn reply(&mut self) -> io::Result<Reply> {
-        client::read_any_size(&mut self.input)
-    }
-
-    pub fn ask(&mut self, command: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
-        self.send(&[command])?;
-        self.reply()
-    }
-}
-
-/// The host of `host:port`, without brackets.
-pub fn host(address: &str) -> &str {
-    address
-        .rsplit_once(':')
-        .map_or(address, |(host, _)| host)
-        .trim_matches(['[', ']'])
+    connection.set_timeouts(SILENCE, SILENCE)?;
+    Ok(connection)
 }
 
 /// A server's text, short and without control characters.
@@ -147,7 +76,7 @@ pub fn describe(error: &io::Error) -> String {
             "it closed the connection".to_owned()
         }
         _ if is_timeout(error) => "it does not answer".to_owned(),
-        _ => error.to_string(),
+        _ => certificate_refusal(error).unwrap_or_else(|| error.to_string()),
     }
 }
 
@@ -164,25 +93,6 @@ pub fn bulk(reply: &Reply) -> Option<Bytes> {
     } else {
         None
     }
-}
-
-pub fn write_header(out: &mut impl Write, mark: u8, count: u64) -> io::Result<()> {
-    out.write_all(&[mark])?;
-    out.write_all(itoa::Buffer::new().format(count).as_bytes())?;
-    out.write_all(b"\r\n")
-}
-
-pub fn write_bulk(out: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
-    write_header(out, b'$', bytes.len() as u64)?;
-    out.write_all(bytes)?;
-    out.write_all(b"\r\n")
-}
-
-pub fn write_command(out: &mut impl Write, command: &[impl AsRef<[u8]>]) -> io::Result<()> {
-    write_header(out, b'*', command.len() as u64)?;
-    command
-        .iter()
-        .try_for_each(|word| write_bulk(out, word.as_ref()))
 }
 
 const MALFORMED: rdb::RdbError = rdb::RdbError::Damaged("command");

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::MigrateError;
 use crate::commands::dump::migrate::{MigrateTarget, Migration};
-use crate::resp::encode_command;
+use crate::resp::Reply;
+use crate::resp::client_side::{encode_command, read_reply};
 use crate::tls::{Stream, Tls};
 
 /// How many unused connections are kept, and how long: as in Redis.
@@ -158,10 +159,10 @@ impl Link {
         within(self.timeout, bounded.read_until(b'\n', &mut line))
             .await
             .ok_or(MigrateError::Read)?;
-        match line.strip_suffix(b"\r\n") {
-            Some(b"+OK") => Ok(()),
-            Some([b'-', error @ ..]) => Err(MigrateError::Target(
-                String::from_utf8_lossy(error).into_owned(),
+        match read_reply(&mut &line[..], 0) {
+            Ok(Reply::Simple(text)) if text == "OK" => Ok(()),
+            Ok(Reply::Error(error)) => Err(MigrateError::Target(
+                String::from_utf8_lossy(&error).into_owned(),
             )),
             _ => Err(MigrateError::Read),
         }

@@ -416,3 +416,18 @@ fn a_source_may_be_named_by_host_and_port() {
     Importer::start(&format!("127.0.0.1:{}", source.port), &target.nodes[0], "").switch();
     assert_eq!(target.nodes[0].wire().say("GET a"), "1".into());
 }
+
+#[test]
+#[ignore = "needs redis-server"]
+fn it_says_that_it_counts_as_a_replica_and_that_a_pause_can_be_too_long() {
+    let source = Redis::start(&["--repl-backlog-ttl", "1"]);
+    let target = Cluster::of(1, &[]);
+    let start = || Importer::start(&source.url(), &target.nodes[0], "");
+    let importer = start().caught_up();
+    assert_eq!(source.run("SET a 1; WAIT 1 0"), Value::Int(1));
+    assert!(importer.switch().contains("WAIT and min-replicas-to-write"));
+    eventually("the source frees its backlog", || {
+        source.info("repl_backlog_active") == "0"
+    });
+    start().fails("paused for longer than the source's repl-backlog-ttl");
+}
