@@ -1,4 +1,4 @@
-//! Basics for all modules: ids, numbers, byte codecs, limits. Only `std` and `bytes` below this
+//! Basics for all modules: ids, numbers, byte codecs, limits. Only `std`, `bytes` and checksums below this
 //! line; no async, no clocks, no locks, nothing that can block.
 
 pub mod budget;
@@ -17,7 +17,6 @@ pub mod limits;
 pub mod murmur;
 pub mod narrow_float;
 pub mod num;
-pub mod rdb;
 pub mod rng;
 pub mod scratch;
 pub mod sha1;

@@ -224,7 +224,7 @@ fn subkey_notifications_name_the_fields() {
         ("HEXPIRE h 900 NX FIELDS 2 d d", "hexpire|1:d"),
         ("HEXPIRE h 900 FIELDS 4 d z c d", "hexpire|1:d,1:c,1:d"),
         ("HPERSIST h FIELDS 3 d aa d", "hpersist|1:d"),
-        ("HGETEX h PERSIST FIELDS 2 d c", "hpersist|1:c"),
+        ("HGETEX h FIELDS 2 d c PERSIST", "hpersist|1:c"),
         ("HGETEX h PXAT 1 FIELDS 3 d z d", "hdel|1:d"),
         ("HGETDEL h FIELDS 2 z c", "hdel|1:c"),
         ("HSETEX h EX 900 FIELDS 1 y 1", "hset|1:y hexpire|1:y"),
