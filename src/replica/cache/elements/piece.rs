@@ -13,6 +13,8 @@ pub(super) struct Piece {
     places: Vec<Place>,
     /// The bytes that entries refer to.
     live: usize,
+    /// All names begin with so many equal bytes, at least.
+    common: u16,
     is_used: AtomicBool,
 }
 
@@ -28,6 +30,8 @@ pub(super) struct Interval<'a> {
 
 #[derive(Debug, Clone, Copy)]
 struct Place {
+    /// The four bytes of the name after the common ones. With them a search reads one name, and not one in each step.
+    hint: u32,
     start: u32,
     value_len: u32,
     name_len: u16,
@@ -69,15 +73,39 @@ impl Piece {
         }
     }
 
-    /// The entry whose interval contains `name`, and whether it has that name.
+    /// The entry whose interval contains `name`, and whether it has that name. `name` must not be below the piece.
     pub fn find(&self, name: &[u8]) -> (usize, bool) {
-        let name_of = |place: &Place| &self.bytes[place.start as usize..][..place.name_len.into()];
-        match self
+        let (common, hint) = (usize::from(self.common), hint_of(name, self.common));
+        // Not a binary search, whose loads would wait for each other.
+        let below = self
             .places
-            .binary_search_by(|place| name_of(place).cmp(name))
+            .iter()
+            .take_while(|place| place.hint < hint)
+            .count();
+        if !name.starts_with(&self.name_of(&self.places[0])[..common]) {
+            return (self.len() - 1, false);
+        }
+        let alike = self.places[below..]
+            .iter()
+            .take_while(|place| place.hint == hint)
+            .count();
+        match self.places[below..][..alike].binary_search_by(|place| self.name_of(place).cmp(name))
         {
-            Ok(at) => (at, true),
-            Err(next) => (next.saturating_sub(1), false),
+            Ok(at) => (below + at, true),
+            Err(next) => ((below + next).saturating_sub(1), false),
+        }
+    }
+
+    fn name_of(&self, place: &Place) -> &[u8] {
+        &self.bytes[place.start as usize..][..place.name_len.into()]
+    }
+
+    /// Takes the hints from behind all that the names have in common now.
+    fn renew_hints(&mut self) {
+        let (first, last) = (self.entry(0).name, self.entry(self.len() - 1).name);
+        self.common = first.iter().zip(last).take_while(|(a, b)| a == b).count() as u16;
+        for at in 0..self.len() {
+            self.places[at].hint = hint_of(self.name_of(&self.places[at]), self.common);
         }
     }
 
@@ -139,8 +167,10 @@ impl Piece {
             return None;
         }
         let half = self.len() / 2;
-        let upper = self.copy_of(&self.places[half..], 0);
+        let mut upper = self.copy_of(&self.places[half..], 0);
         *self = self.copy_of(&self.places[..half], 0);
+        self.renew_hints();
+        upper.renew_hints();
         Some(upper)
     }
 
@@ -160,6 +190,7 @@ impl Piece {
             self.compact(len + self.live.min(MOST.1) / 2);
         }
         let place = Place {
+            hint: hint_of(name, self.common),
             start: self.bytes.len() as u32,
             value_len: value.len() as u32,
             name_len: name.len() as u16,
@@ -169,6 +200,9 @@ impl Piece {
         self.bytes.extend_from_slice(name);
         self.bytes.extend_from_slice(value);
         self.live += len;
+        if !name.starts_with(&self.entry(0).name[..self.common.into()]) {
+            self.renew_hints();
+        }
     }
 
     fn compact(&mut self, spare: usize) {
@@ -189,7 +223,14 @@ impl Piece {
             bytes,
             places,
             live,
+            common: self.common,
             is_used: self.is_used.load(Ordering::Relaxed).into(),
         }
     }
+}
+
+fn hint_of(name: &[u8], common: u16) -> u32 {
+    let rest = name.get(common.into()..).unwrap_or_default();
+    let padded = || std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0));
+    u32::from_be_bytes(rest.first_chunk().copied().unwrap_or_else(padded))
 }
