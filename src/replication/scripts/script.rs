@@ -299,6 +299,7 @@ pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Ar
     let mut read = ReadKeys::default();
     let listing = Around {
         caller: around.caller,
+        is_full: around.is_full,
         overseer: around.overseer,
         ran: &mut |call, draft| {
             read.note(call);

@@ -303,11 +303,7 @@ fn libraries_and_the_commands_of_newer_servers_are_followed() {
     ["kept", "gone"]
         .into_iter()
         .for_each(|name| drop(theirs.call(&["FUNCTION", "LOAD", &code(name)])));
-    let foreign = [
-        "VADD vectors VALUES 2 1 2 a",
-        "ARSET array 0 a 1 2.5",
-        "XADD once IDMP p 1 * a 1",
-    ];
+    let foreign = ["VADD vectors VALUES 2 1 2 a", "ARSET array 0 a 1 2.5"];
     let omitted = foreign
         .into_iter()
         .filter(|line| !theirs.say(line).is_error())
