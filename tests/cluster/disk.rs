@@ -136,27 +136,6 @@ fn check_keys(wire: &mut Wire, count: usize) {
 
 #[test]
 #[ignore = "needs root, to mount a small disk"]
-fn a_cache_evicts_before_its_disk_refuses_a_write() {
-    let (_dir, _disk, node) = on_a_small_disk(48, &["--maxmemory-policy", "allkeys-lru"]);
-    let (mut wire, value) = (node.wire(), noise(1, 8192));
-    for mib in 0..150 {
-        let set = |n| request(&["SET", &format!("key:{mib}:{n}"), &value]);
-        for reply in wire.pipeline(&(0..128).map(set).collect::<Vec<_>>()) {
-            assert_eq!(reply, "OK".into(), "after {mib} MB");
-        }
-        let (used, evicted) = (
-            figure(&mut wire, "used_data"),
-            figure(&mut wire, "evicted_keys"),
-        );
-        assert!(
-            evicted == 0 || mib >= 16 && used > 8 << 20,
-            "{used} bytes are left of {mib} MB"
-        );
-    }
-}
-
-#[test]
-#[ignore = "needs root, to mount a small disk"]
 fn a_backup_that_does_not_fit_leaves_nothing_behind_and_the_node_writable() {
     let (_dir, disk, node) = on_a_small_disk(128, &["--disk-free-min", "16mb"]);
     let files = || {
@@ -705,6 +684,29 @@ fn full_disk_among_three(words: &[&str], says: &str) {
 
 mod long {
     use super::*;
+
+    #[test]
+    #[ignore = "needs root, to mount a small disk"]
+    fn a_cache_evicts_before_its_disk_refuses_a_write() {
+        let (_dir, _disk, node) = on_a_small_disk(48, &["--maxmemory-policy", "allkeys-lru"]);
+        let (mut wire, value) = (node.wire(), noise(1, 8192));
+        for mib in 0..150 {
+            let set = |n| request(&["SET", &format!("key:{mib}:{n}"), &value]);
+            for reply in wire.pipeline(&(0..128).map(set).collect::<Vec<_>>()) {
+                assert_eq!(reply, "OK".into(), "after {mib} MB");
+            }
+            let (used, evicted) = (
+                figure(&mut wire, "used_data"),
+                figure(&mut wire, "evicted_keys"),
+            );
+            // Writes would be refused from a third of the 40 MB above the reserve on: the tables, the output of a
+            // running merge, and room for the next.
+            assert!(
+                evicted == 0 || mib >= 12 && used > 8 << 20,
+                "{used} bytes are left of {mib} MB"
+            );
+        }
+    }
 
     #[test]
     #[ignore = "long: fills three disks twice; needs root, to mount a small disk"]
