@@ -686,7 +686,7 @@ mod long {
     use super::*;
 
     #[test]
-    #[ignore = "needs root, to mount a small disk"]
+    #[ignore = "long: needs root, to mount a small disk"]
     fn a_cache_evicts_before_its_disk_refuses_a_write() {
         let (_dir, _disk, node) = on_a_small_disk(48, &["--maxmemory-policy", "allkeys-lru"]);
         let (mut wire, value) = (node.wire(), noise(1, 8192));
