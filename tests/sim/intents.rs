@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, join};
+use futures_util::future::{FutureExt, join, join_all};
 use parking_lot::Mutex;
-use redynamo::base::id::NodeId;
+use redynamo::base::id::{Db, NodeId, Region};
 use redynamo::causality::Clock;
 use redynamo::env::CallError;
 use redynamo::peer::{Action, PartState, Request, Response, StepRequest, StepResponse};
@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::scenarios::{config, coordinated_by, keys_of, send, started};
 use super::simulate;
+use super::sloppy_steps::exec;
 use super::whole_steps::cut_off_two;
 
 const MOMENT: Duration = Duration::from_millis(100);
@@ -477,6 +478,65 @@ fn a_step_whose_runner_dies_after_applying_its_own_part_is_finished() {
         rig.kill_during(&format!("MSET {a} new {b} new")).await;
         rig.heal().await;
         rig.both_are(1, (&a, &b), "new").await
+    });
+}
+
+#[test]
+fn commands_on_the_keys_of_an_undecidable_step_time_out_despite_large_work() {
+    check(8, &[], async |rig| {
+        let world = &rig.world;
+        let partition = |key: &String| world.config.partitions.of_key(key.as_bytes());
+        let a = coordinated_by(world, 0).next().unwrap();
+        let lost = world.owners(partition(&a));
+        let mut keys = (1..6).filter(|at| !lost.contains(at)).flat_map(|at| {
+            let survives = |key: &String| {
+                world
+                    .owners(partition(key))
+                    .iter()
+                    .filter(|it| lost.contains(it))
+                    .count()
+                    < 2
+            };
+            coordinated_by(world, at)
+                .take(50)
+                .find(survives)
+                .map(|key| (at, key))
+        });
+        let ((_, c), (at, b)) = (keys.next().unwrap(), keys.next().unwrap());
+        assert_eq!(
+            rig.say(0, &format!("MSET {a} old {b} old")).await,
+            Reply::ok()
+        );
+        rig.disturb(Transit::Swallowed, |_, it| {
+            matches!(
+                it,
+                StepRequest::Participate {
+                    action: Action::Commit { .. },
+                    ..
+                }
+            )
+        });
+        rig.kill_during(&format!("MSET {a} new {b} new")).await;
+        for owner in lost.iter().filter(|it| **it != 0) {
+            world.crash(*owner, Crash::Kill);
+        }
+        rig.heal().await;
+
+        let region = Region {
+            db: Db(1),
+            partition: partition(&a),
+        };
+        let _large = world.node(at).unwrap().0.coordinator.progress.begin(region);
+        // The two steps take turns at the lock of `c`, before they wait for `b`.
+        let both = [format!("SET {b} 1"), format!("SET {c} 1")];
+        let steps = join_all([&both[..1], &both, &both].map(|it| exec(world, at, it)));
+        for outcome in timeout(LONG * 6, steps)
+            .await
+            .expect("a step waits forever")
+        {
+            assert!(!outcome.unwrap().may_be_done());
+        }
+        rig.say(at, &format!("EXISTS {c}")).await == Reply::Int(0)
     });
 }
 

@@ -49,14 +49,24 @@ fn draw(rng: &mut Rng) -> SimConfig {
 }
 
 async fn transact(world: &World, at: usize, name: &str, keys: [u64; 2]) -> Option<CommandOutcome> {
-    let (node, env) = world.node(at).filter(|_| world.serves(at))?;
     let lines = keys.map(|key| [format!("SADD set{key} {name}"), format!("INCR count{key}")]);
+    timeout(
+        Duration::from_secs(20),
+        exec(world, at, lines.as_flattened()),
+    )
+    .await
+    .ok()?
+}
+
+/// Runs commands as one transaction, without a time limit. `None` if the node is down.
+pub async fn exec(world: &World, at: usize, lines: &[String]) -> Option<CommandOutcome> {
+    let (node, env) = world.node(at).filter(|_| world.serves(at))?;
     let words = |line: &String| {
         line.split(' ')
             .map(|word| Bytes::from(word.to_owned()))
             .collect()
     };
-    let commands: Vec<Arguments> = lines.iter().flatten().map(words).collect();
+    let commands: Vec<Arguments> = lines.iter().map(words).collect();
     let task = transaction::task(
         Db(0),
         Quorum::PLAIN,
@@ -68,7 +78,7 @@ async fn transact(world: &World, at: usize, name: &str, keys: [u64; 2]) -> Optio
         let started = coordinator.start_step(task, ClientMode::Standalone, script::needs_more);
         let _ = tell.send(coordinator.finish(started).await.outcome);
     }));
-    timeout(Duration::from_secs(20), told).await.ok()?.ok()
+    told.await.ok()
 }
 
 async fn send_under_faults(world: &Arc<World>) -> Vec<Sent> {

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::entry::{self, LOCKED, NO_TAKEOVER};
 use super::locks::Mode;
 use super::runner::{Ended, LockDeadline, Runner};
-use super::{is_overdue, resend, round};
+use super::{resend, round};
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region, Term};
 use crate::causality::{Dot, Moment};
@@ -129,10 +129,7 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
     if heads.is_empty() {
         heads.insert(RowKey::head(task.db, b""));
     }
-    let deadline = LockDeadline {
-        at: deadline,
-        is_fixed: task.until_ms.is_some(),
-    };
+    let deadline = LockDeadline::new(deadline, task.until_ms.is_some());
     let mut plan = Plan {
         heads,
         mode: entry::mode_of(task),
@@ -167,7 +164,7 @@ async fn run(coordinator: &Arc<Coordinator>, home: Region, task: &Task) -> Finis
             }
         };
         metrics::STEP_RESTARTS.increment();
-        if is_overdue(coordinator, plan.deadline.at) {
+        if !plan.deadline.allows_retry(coordinator) {
             return entry::timed_out(task, why);
         }
         plan.waits = true;
@@ -181,10 +178,7 @@ pub(super) async fn run_locked(
     task: &Task,
     heads: BTreeSet<Bytes>,
 ) -> Result<Finished, Ended> {
-    let deadline = LockDeadline {
-        at: Instant::now(),
-        is_fixed: true,
-    };
+    let deadline = LockDeadline::new(Instant::now(), true);
     let plan = &mut Plan {
         heads,
         mode: Mode::Exclusive,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::TIMEOUTS;
 use super::entry::{LOCKED, NO_TAKEOVER};
 use super::runner::{Ended, LockDeadline, Runner};
-use super::{TIMEOUTS, is_overdue};
 use crate::base::id::{NodeId, Region};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
@@ -24,10 +24,8 @@ pub async fn clear(
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
     // It may need a takeover in every database.
-    let mut deadline = LockDeadline {
-        at: Instant::now() + coordinator.timeout * TIMEOUTS * 3,
-        is_fixed: false,
-    };
+    let mut deadline =
+        LockDeadline::new(Instant::now() + coordinator.timeout * TIMEOUTS * 3, false);
     // Owners that stall under load are taken for dead. If that interrupts the first attempt, they get time to come back.
     let mut patient_until = None;
     loop {
@@ -50,7 +48,7 @@ pub async fn clear(
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
         patient_until.get_or_insert(Instant::now() + coordinator.timeout * 2);
-        if is_overdue(coordinator, deadline.at) {
+        if !deadline.allows_retry(coordinator) {
             return Err(Box::new(Finished::not_done(why)));
         }
         coordinator.terms.step_back(4).await;

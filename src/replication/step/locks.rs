@@ -255,6 +255,11 @@ impl Locks {
         self.table.lock().doubts.contains_key(&region)
     }
 
+    /// The regions with keys that are locked until the outcome of an intent is known.
+    pub fn doubted_regions(&self) -> Vec<Region> {
+        self.table.lock().doubts.keys().copied().collect()
+    }
+
     /// No guard may be dropped inside `change`.
     fn with<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
         let mut table = self.table.lock();

@@ -17,7 +17,7 @@ use super::ballot::{self, Ballot, Failure};
 use super::calls::{Pending, ask};
 use super::locks::{Guard, KeyIds, Mode};
 use super::takeover::{self, Unfenced};
-use super::{entry, remote_rows, sloppy};
+use super::{entry, remote_rows, sloppy, verdict};
 use crate::base::id::{Db, NodeId, Region, Term};
 use crate::causality::{Dot, KeySummary};
 use crate::commands::CommandError;
@@ -208,7 +208,11 @@ impl Participant {
                 // The step may hold keys at other nodes, so it does not wait for an outcome that cannot be found.
                 Err(_)
                     if locks.turns() > turns && !self.has_doubts()
-                        || coordinator.progress.later(None).is_some() =>
+                        || coordinator.progress.later(None).is_some()
+                            && !self
+                                .terms
+                                .keys()
+                                .any(|it| verdict::is_out_of_reach(coordinator, *it)) =>
                 {
                     return Some(StepResponse::Queued);
                 }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::calls::ask;
+use super::runner::LockDeadline;
 use super::{PAUSE, TIMEOUTS, across, entry, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
@@ -133,6 +134,7 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
     let (mut began, mut is_fenced, mut was_late) = (None, true, false);
     // This node's store may have failed to keep it.
     let mut learned = Term::NONE;
+    let mut deadline = None;
     for tried in 0u32.. {
         if task.step_options().any_keys && runs_here(coordinator, region, task, was_late) {
             task.step_mut().options.attempt = None;
@@ -194,7 +196,9 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
             _ => return finished,
         }
         if let Some(tried) = tried.checked_sub(2) {
-            if is_overdue(coordinator, task.deadline(coordinator, began)) {
+            let deadline = deadline
+                .get_or_insert_with(|| LockDeadline::new(task.deadline(coordinator, began), true));
+            if !deadline.allows_retry(coordinator) {
                 break;
             }
             Box::pin(coordinator.terms.step_back(tried)).await;

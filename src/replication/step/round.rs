@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::ballot::{self, Ballot, Failure};
 use super::entry::{self, LOCKED};
 use super::locks::{Guard, KeyIds, Waiter};
-use super::{PAUSE, is_overdue, resend, takeover};
+use super::{PAUSE, is_overdue, resend, takeover, verdict};
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Partition, Region, Term};
 use crate::cluster::ClusterView;
@@ -202,9 +202,17 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
         // Connections that are ready add their commands first.
         yield_now().await;
         let now = Instant::now();
+        let mut blocked = locks.doubted_regions();
+        blocked.retain(|region| verdict::is_out_of_reach(&coordinator, *region));
         let is_late = |job: &Job| {
+            let deadline = || job.task.deadline(&coordinator, job.began);
+            let mut regions = job
+                .keys
+                .iter()
+                .map(|key| key.region(coordinator.replica.partitions()));
             now > job.began + PAUSE
-                && is_overdue(&coordinator, job.task.deadline(&coordinator, job.began))
+                && now >= deadline()
+                && (is_overdue(&coordinator, deadline()) || regions.any(|it| blocked.contains(&it)))
         };
         let is_urgent = |job: &Job| now > job.began + coordinator.timeout / 4;
         let pass = locks.pass(is_urgent, |job| is_late(job) || busy(job).is_some());

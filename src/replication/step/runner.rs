@@ -26,7 +26,11 @@ use crate::model::{Delta, RowKey};
 use crate::peer::{Action, StepRequest, StepResponse};
 use crate::replication::trace::{self, Step};
 use crate::replication::write::WriteError;
-use crate::replication::{Coordinator, Finished};
+use crate::replication::{Coordinator, CoordinatorCore, Finished};
+
+/// After this many late tries, nothing extends a deadline. Steps that always fail would otherwise keep each other going: each
+/// moves the other's queue, and may count as large work.
+const LATE_TRIES: u32 = 8;
 
 /// The numbers of the steps that this node runs.
 #[derive(Default)]
@@ -55,6 +59,28 @@ pub(super) struct LockDeadline {
     pub at: Instant,
     /// Another node waits for the step until then. Otherwise it is put off for as long as the step's queue moves.
     pub is_fixed: bool,
+    /// The deadline before it was put off.
+    first: Instant,
+    /// How many tries have failed after `first`.
+    late_tries: u32,
+}
+
+impl LockDeadline {
+    pub fn new(at: Instant, is_fixed: bool) -> LockDeadline {
+        LockDeadline {
+            at,
+            is_fixed,
+            first: at,
+            late_tries: 0,
+        }
+    }
+
+    /// Counts a failed try, and returns whether another one may follow.
+    pub fn allows_retry(&mut self, core: &CoordinatorCore) -> bool {
+        let now = Instant::now();
+        self.late_tries += u32::from(now >= self.first);
+        now < self.at || self.late_tries <= LATE_TRIES && !is_overdue(core, self.at)
+    }
 }
 
 /// Actions, each with its participant.
@@ -138,7 +164,9 @@ impl<'a> Runner<'a> {
             let response = loop {
                 let until = deadline.is_fixed.then_some(deadline.at);
                 match self.ask(node, action.clone(), until).await {
-                    StepResponse::Queued if !deadline.is_fixed => {
+                    StepResponse::Queued
+                        if !deadline.is_fixed && deadline.late_tries <= LATE_TRIES =>
+                    {
                         deadline.at = deadline
                             .at
                             .max(Instant::now() + self.coordinator.timeout * TIMEOUTS);

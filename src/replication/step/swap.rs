@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::entry::{LOCKED, NO_TAKEOVER};
 use super::runner::{Ended, LockDeadline, Runner};
-use super::{TIMEOUTS, across, flush, is_overdue};
+use super::{TIMEOUTS, across, flush};
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_SWAPPED_ROWS;
 use crate::commands::CommandError;
@@ -26,10 +26,8 @@ pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> F
     if coordinator.view.load().is_sole_everywhere() {
         return CommandError::from(Fault::NoMemory).into();
     }
-    let mut deadline = LockDeadline {
-        at: Instant::now() + coordinator.timeout * TIMEOUTS * 3,
-        is_fixed: false,
-    };
+    let mut deadline =
+        LockDeadline::new(Instant::now() + coordinator.timeout * TIMEOUTS * 3, false);
     while coordinator.view.load().has_steps() {
         let why = match try_to_swap(coordinator, task, dbs, &mut deadline).await {
             Ok(finished) => return finished,
@@ -37,7 +35,7 @@ pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> F
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
-        if is_overdue(coordinator, deadline.at) {
+        if !deadline.allows_retry(coordinator) {
             return Finished::not_done(why);
         }
         coordinator.terms.step_back(4).await;

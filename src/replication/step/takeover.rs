@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::{self, ask};
-use super::{PAUSE, TIMEOUTS, acceptor, is_overdue};
+use super::{PAUSE, TIMEOUTS, acceptor, is_overdue, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::cluster::{ClusterView, STEPS};
 use crate::metrics;
@@ -198,7 +198,9 @@ pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -
     for region in regions {
         let fenced = await_own_fence(coordinator, *region, deadline).await;
         while fenced.is_ok() && coordinator.steps.locks.has_doubts_in(*region) {
-            if is_overdue(coordinator, deadline) {
+            if is_overdue(coordinator, deadline)
+                || Instant::now() >= deadline && verdict::is_out_of_reach(coordinator, *region)
+            {
                 return false;
             }
             sleep(PAUSE).await;

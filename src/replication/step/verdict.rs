@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::calls::ask;
 use super::{PAUSE, is_overdue, takeover};
-use crate::base::id::NodeId;
-use crate::model::intent::Part;
+use crate::base::id::{NodeId, Region};
+use crate::model::intent::{Intent, Part};
 use crate::peer::{PartState, StepRequest, StepResponse};
 use crate::replication::Coordinator;
 
@@ -74,6 +74,23 @@ pub(super) async fn await_outcome(
         }
         sleep(PAUSE).await;
     }
+}
+
+/// Whether keys of a region are locked by a step that cannot be decided, because one of its parts has no majority.
+///
+/// Large work must not extend a wait for such keys: the layout change that restores the majority waits for all commands.
+pub(super) fn is_out_of_reach(coordinator: &Coordinator, region: Region) -> bool {
+    let view = coordinator.view.load();
+    let blocks = |intent: &Arc<Intent>| {
+        coordinator.steps.awaits(intent)
+            && intent.parts().any(|part| part.region == region)
+            && intent
+                .step()
+                .iter()
+                .any(|part| !view.reaches_majority(part.region))
+    };
+    coordinator.steps.locks.has_doubts_in(region)
+        && coordinator.replica.intents().all().iter().any(blocks)
 }
 
 /// This node's verdict on parts, as their coordinator.
