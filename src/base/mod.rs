@@ -21,7 +21,6 @@ pub mod rng;
 pub mod scratch;
 pub mod sha1;
 pub mod stream_settings;
-pub mod timeouts;
 pub mod version;
 pub mod wire;
 pub mod wording;
