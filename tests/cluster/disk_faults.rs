@@ -12,7 +12,7 @@ use super::wire::{Value, request};
 
 pub const SYNCS: &str = "fsync,fdatasync";
 /// In microseconds: for longer than the test may take.
-const HANGS: &str = "delay_enter=300000000";
+pub const HANGS: &str = "delay_enter=300000000";
 
 /// strace, attached to a process: some of its system calls do something else.
 pub struct Injection(Child);

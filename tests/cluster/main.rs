@@ -22,6 +22,7 @@ mod disk;
 mod disk_faults;
 mod eviction;
 mod export;
+mod faulty_link;
 mod founding;
 mod frozen;
 mod fuzz;

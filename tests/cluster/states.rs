@@ -1,7 +1,4 @@
 //! Clusters in the states that the runbooks name: `/ready`, `wait`, `status` and `doctor` say what clients really get.
-//!
-//! Two states cannot be held from outside, and are left to the unit tests of `doctor`: RedynamoSyncMissedRows takes a fault of
-//! the program, and RedynamoCompactionBacklog either passes or stalls the node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,6 +9,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use super::certificates::Certificates;
 use super::damage::{files, flip, tool};
+use super::faulty_link::{FaultyLink, RELAY_HOST};
 use super::process::{Cluster, Node, TIMEOUT, eventually, signal};
 use super::wire::{Value, request};
 
@@ -253,6 +251,29 @@ fn a_single_node_serves_with_what_ails_it() {
 }
 
 #[test]
+fn rows_lost_during_anti_entropy_are_reported_and_fetched_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = [
+        "--cluster-announce-ip",
+        RELAY_HOST,
+        "--peer-bind",
+        "127.0.0.1",
+    ];
+    let mut first = Node::new(dir.path(), "node-1", &[&SMALL[..], &options].concat());
+    let _link = FaultyLink::to(first.peer_port);
+    first.serve();
+    (0..100).for_each(|n| ok(&first, &format!("SET old:{n} v")));
+    let seed = format!("{RELAY_HOST}:{}", first.peer_port);
+    let mut second = Node::new(dir.path(), "node-2", &["--join", &seed]);
+    order(second.start(), "wait");
+    let nodes = [first, second];
+    check(&nodes, NONE_MAY_FAIL, &["RedynamoSyncMissedRows"]);
+    for node in &nodes {
+        assert_eq!(node.wire().say("KEYS old:*").items().len(), 100);
+    }
+}
+
+#[test]
 fn a_missing_right_is_named() {
     let nodes = &cluster(1, &["--user", "watcher on >hush +dynamo.nodes"]).nodes;
     let doctor = || {
@@ -304,7 +325,7 @@ fn every_order_is_done_at_every_node_when_it_returns() {
 }
 
 mod long {
-    use super::super::disk_faults::{Injection, SYNCS};
+    use super::super::disk_faults::{HANGS, Injection, SYNCS};
     use super::*;
 
     #[test]
@@ -393,6 +414,34 @@ mod long {
         // RedynamoSlow
         ok(&nodes[0], "CONFIG SET appendfsync always");
         check(nodes, NONE_MAY_FAIL, &[]);
+    }
+
+    #[test]
+    #[ignore = "long: fills three segments of the log; needs strace"]
+    fn flushes_fall_behind_and_catch_up() {
+        let nodes = &cluster(1, &["--maxmemory", "256mb"]).nodes;
+        let (node, mut wire) = (&nodes[0], nodes[0].wire());
+        // The flush thread hangs when it deletes the first segment that it has flushed.
+        let stuck = Injection::into(
+            node.pid(),
+            "unlink,unlinkat",
+            HANGS,
+            &files(&node.dir.join("journal")),
+        );
+        let batch = vec![request(&["RPUSH", "list", &"v".repeat(10_000)]); 100];
+        eventually("two segments wait", || {
+            wire.pipeline(&batch);
+            wire.say("INFO everything")
+                .text()
+                .contains("storage_flushes_pending:2")
+        });
+        check(nodes, NONE_MAY_FAIL, &["RedynamoCompactionBacklog"]);
+        drop(stuck);
+        eventually("the finding ends", || {
+            !tool(node, &["doctor"])
+                .1
+                .contains("RedynamoCompactionBacklog")
+        });
     }
 
     #[test]
