@@ -1,14 +1,18 @@
 //! One answer to one scrape, in Prometheus' text format.
 //!
-//! Counters and gauges go through the exporter's recorder, which lives for this page only: a recorder that stays keeps
-//! series of databases that are gone, and never lets a counter go back to 0. Histograms and counters with fractions are
-//! written here: the exporter wants every observation by itself to make a histogram (millions between two scrapes, where
-//! the counts are there already), and has no counters with fractions.
+//! metrics-exporter-prometheus renders every line. Counters and gauges are recorded through `metrics`, in a recorder that
+//! lives for one page: a permanent recorder would keep the series of removed databases, and cannot reset a counter.
+//!
+//! Histograms and fractional counters go directly to the exporter's formatter. Its recorder has no fractional counters,
+//! and stores every observation of a histogram until the next scrape, so each command would cost memory.
 
-use std::fmt::Write;
+use std::fmt::Display;
 
 use metrics::{Key, KeyName, Label, Level, Metadata, Recorder};
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+use metrics_exporter_prometheus::formatting::{
+    write_help_line, write_metric_line, write_type_line,
+};
+use metrics_exporter_prometheus::{LabelSet, PrometheusBuilder, PrometheusRecorder};
 
 use super::{Metric, MetricKind, declared, redis};
 use crate::base::invariant::check;
@@ -16,7 +20,7 @@ use crate::base::invariant::check;
 /// A page that is being written.
 pub struct MetricsPage {
     recorder: PrometheusRecorder,
-    /// What the exporter cannot write.
+    /// The lines of histograms and fractional counters.
     rest: String,
 }
 
@@ -51,23 +55,24 @@ impl MetricsPage {
 
     /// Writes a counter; `labels` in the order in which they are declared.
     pub fn count(&mut self, metric: &Metric, labels: &[&str], value: u64) {
-        check!(
-            metric.kind == MetricKind::Counter,
-            "{} is of another kind",
-            metric.name
-        );
+        check_kind(metric, MetricKind::Counter);
         self.recorder
             .register_counter(&key(metric, labels), &ABOUT)
             .absolute(value);
     }
 
+    /// Writes a counter or gauge that has no labels.
+    pub fn set(&mut self, metric: &Metric, value: impl TryInto<u64>) {
+        let value = value.try_into().unwrap_or(u64::MAX);
+        match metric.kind {
+            MetricKind::Counter => self.count(metric, &[], value),
+            _ => self.whole(metric, &[], value),
+        }
+    }
+
     /// Writes a gauge.
     pub fn gauge(&mut self, metric: &Metric, labels: &[&str], value: impl Into<f64>) {
-        check!(
-            metric.kind == MetricKind::Gauge,
-            "{} is of another kind",
-            metric.name
-        );
+        check_kind(metric, MetricKind::Gauge);
         self.recorder
             .register_gauge(&key(metric, labels), &ABOUT)
             .set(value.into());
@@ -89,18 +94,16 @@ impl MetricsPage {
         metric: &Metric,
         all: impl IntoIterator<Item = (L, f64)>,
     ) {
-        check!(
-            metric.kind == MetricKind::Fractions,
-            "{} is of another kind",
-            metric.name
-        );
+        check_kind(metric, MetricKind::Fractions);
         self.head(metric, "counter");
         for (labels, value) in all {
-            self.line(format_args!(
-                "{}{} {value}\n",
-                metric.name,
-                labelled(metric, labels.as_ref(), "")
-            ));
+            self.line(
+                metric,
+                None,
+                &label_set(metric, labels.as_ref()),
+                None,
+                value,
+            );
         }
     }
 
@@ -110,35 +113,22 @@ impl MetricsPage {
         metric: &Metric,
         all: impl IntoIterator<Item = (L, Timings)>,
     ) {
-        check!(
-            metric.kind == MetricKind::Histogram,
-            "{} is of another kind",
-            metric.name
-        );
+        check_kind(metric, MetricKind::Histogram);
         self.head(metric, "histogram");
-        let name = metric.name;
-        for (
-            labels,
-            Timings {
-                cumulative,
-                count,
-                sum,
-            },
-        ) in all
-        {
-            let labels = labels.as_ref();
-            for (bound, so_far) in cumulative {
-                let labels = labelled(metric, labels, &format!("le=\"{bound}\""));
-                self.line(format_args!("{name}_bucket{labels} {so_far}\n"));
+        for (labels, timings) in all {
+            let labels = label_set(metric, labels.as_ref());
+            for (bound, count) in timings.cumulative {
+                self.line(metric, Some("bucket"), &labels, Some(&bound), count);
             }
-            self.line(format_args!(
-                "{name}_bucket{} {count}\n",
-                labelled(metric, labels, "le=\"+Inf\"")
-            ));
-            let labels = labelled(metric, labels, "");
-            self.line(format_args!(
-                "{name}_sum{labels} {sum}\n{name}_count{labels} {count}\n"
-            ));
+            self.line(
+                metric,
+                Some("bucket"),
+                &labels,
+                Some(&"+Inf"),
+                timings.count,
+            );
+            self.line(metric, Some("sum"), &labels, None, timings.sum);
+            self.line(metric, Some("count"), &labels, None, timings.count);
         }
         self.rest.push('\n');
     }
@@ -151,16 +141,20 @@ impl MetricsPage {
     }
 
     fn head(&mut self, metric: &Metric, kind: &str) {
-        self.line(format_args!(
-            "# HELP {name} {}\n# TYPE {name} {kind}\n",
-            metric.help,
-            name = metric.name
-        ));
+        write_help_line(&mut self.rest, metric.name, None, None, metric.help);
+        write_type_line(&mut self.rest, metric.name, None, None, kind);
     }
 
-    fn line(&mut self, line: std::fmt::Arguments) {
-        // Writing to a String cannot fail.
-        let _ = self.rest.write_fmt(line);
+    fn line(
+        &mut self,
+        metric: &Metric,
+        suffix: Option<&'static str>,
+        labels: &LabelSet,
+        bound: Option<&dyn Display>,
+        value: impl Display,
+    ) {
+        let (out, bound) = (&mut self.rest, bound.map(|bound| ("le", bound)));
+        write_metric_line(out, metric.name, suffix, labels, bound, value, None);
     }
 }
 
@@ -173,35 +167,15 @@ impl Default for MetricsPage {
 /// What the exporter does not use of a metric.
 static ABOUT: Metadata<'static> = Metadata::new("redynamo", Level::INFO, None);
 
-/// Labels as they stand behind a name; `last` is one more.
-fn labelled(metric: &Metric, values: &[impl AsRef<str>], last: &str) -> String {
-    check!(
-        metric.labels.len() == values.len(),
-        "{} has other labels",
-        metric.name
-    );
-    let escaped = |value: &str| {
-        value
-            .replace('\\', r"\\")
-            .replace('"', "\\\"")
-            .replace('\n', r"\n")
-    };
-    let pairs = metric
-        .labels
-        .iter()
-        .zip(values)
-        .map(|(name, value)| format!("{name}=\"{}\"", escaped(value.as_ref())));
-    let all: Vec<String> = pairs
-        .chain((!last.is_empty()).then(|| last.to_owned()))
-        .collect();
-    if all.is_empty() {
-        String::new()
-    } else {
-        format!("{{{}}}", all.join(","))
-    }
+fn check_kind(metric: &Metric, kind: MetricKind) {
+    check!(metric.kind == kind, "{} is of another kind", metric.name);
 }
 
-fn key(metric: &Metric, labels: &[&str]) -> Key {
+fn label_set(metric: &Metric, labels: &[impl AsRef<str>]) -> LabelSet {
+    LabelSet::from_key_and_global(&key(metric, labels), &Default::default())
+}
+
+fn key(metric: &Metric, labels: &[impl AsRef<str>]) -> Key {
     check!(
         metric.labels.len() == labels.len(),
         "{} has other labels",
@@ -211,7 +185,7 @@ fn key(metric: &Metric, labels: &[&str]) -> Key {
         .labels
         .iter()
         .zip(labels)
-        .map(|(name, value)| Label::new(*name, (*value).to_owned()))
+        .map(|(name, value)| Label::new(*name, value.as_ref().to_owned()))
         .collect();
     Key::from_parts(metric.name, labels)
 }
