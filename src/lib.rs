@@ -44,6 +44,7 @@ pub mod config;
 pub mod env;
 pub mod log;
 pub mod lua;
+pub mod memory;
 pub mod metrics;
 pub mod model;
 pub mod node;

@@ -13,8 +13,8 @@
 //! | a reply of over 4,096 elements | 256 KiB at a time | waits a minute for the client, then closes |
 //! | commands coordinated or forwarded | 65,536, or 512 MiB, of which none counts for more than 1 MiB | `NOREPLICAS not done` |
 //! | requests, replies and messages of 1 MiB or more | `max-in-flight` | `OOM`; a delta is counted and taken all the same |
-//! | all of these, and unread replies, under `maxmemory` | their shares of it: `server/memory_shares.rs` | as above |
-//! | what commands, scripts and connections grow by, under `maxmemory` | what is free: `base/headroom.rs` | `OOM`; a client that does not read is closed |
+//! | all of these, and unread replies, under `maxmemory` | their shares of it: `memory/shares.rs` | as above |
+//! | what commands, scripts and connections grow by, under `maxmemory` | what is free: `memory/headroom.rs` | `OOM`; a client that does not read is closed |
 //! | a batch of changes to one peer | 64 KiB, and its last change | it leaves, and the next begins |
 //! | answers to delayed changes | one timeout after they are known | the sender takes it for a refusal |
 //! | loans to peers | 4,096; unread for ten timeouts | not sent; anti-entropy repairs |

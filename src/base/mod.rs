@@ -1,13 +1,11 @@
 //! Basics for all modules: ids, numbers, byte codecs, limits. Only `std`, `bytes` and checksums below this
 //! line; no async, no clocks, no locks, nothing that can block.
 
-pub mod budget;
 pub mod codec;
 pub mod crc64;
 pub mod eviction;
 pub mod extended;
 pub mod glob;
-pub mod headroom;
 pub mod id;
 pub mod invariant;
 pub mod kind;
@@ -21,6 +19,7 @@ pub mod rng;
 pub mod scratch;
 pub mod sha1;
 pub mod stream_settings;
+pub mod timeouts;
 pub mod version;
 pub mod wire;
 pub mod wording;

@@ -11,11 +11,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use super::output::eprint_line;
+use crate::base::timeouts::cli::DAEMON_START_TIMEOUT;
 use crate::config::Config;
 use crate::runtime::supervisor::{READY, STARTER_VARIABLE, Supervisor};
-
-/// How long to wait for a node that starts. One that has much to read, or that waits for a node to join, goes on alone.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts the node in the background if it is to be there, and this process is not it; none if this process is the node.
 /// `words` are the words of the command line after the program's name, `stdin` what was read from the standard input.
@@ -38,7 +36,7 @@ pub fn begin(
         );
         return None;
     }
-    let started = start(words, stdin).and_then(|child| see_through(child, TIMEOUT));
+    let started = start(words, stdin).and_then(|child| see_through(child, DAEMON_START_TIMEOUT));
     Some(started.map_err(|error| format!("The node did not start in the background: {error}")))
 }
 
@@ -60,16 +58,16 @@ fn start(words: impl IntoIterator<Item = OsString>, stdin: &str) -> io::Result<C
 
 /// Passes on what a node says until it is ready, has ended, or `timeout` is over.
 fn see_through(mut child: Child, timeout: Duration) -> io::Result<()> {
-    let (tell, told) = channel();
+    let (sender, receiver) = channel();
     let said = BufReader::new(child.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?);
     std::thread::spawn(move || {
         said.lines()
             .map_while(Result::ok)
-            .try_for_each(|line| tell.send(line))
+            .try_for_each(|line| sender.send(line))
     });
     let until = Instant::now() + timeout;
     loop {
-        match told.recv_timeout(until.saturating_duration_since(Instant::now())) {
+        match receiver.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(line) if line == READY => return Ok(()),
             Ok(line) => eprint_line(line),
             Err(RecvTimeoutError::Timeout) => {

@@ -13,7 +13,7 @@ use crate::node::BackupCoverage;
 use crate::resp::Reply;
 
 /// How often to ask whether a node is through.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The words after `redynamo restore`.
 pub(super) const RESTORE_USAGE: &str = "NAME [anew|replace|users] [match PATTERN] [partial]";
@@ -255,6 +255,6 @@ async fn poll(client: &mut NodeClient, command: &str) -> io::Result<Reply> {
         if text(field(&status, "running")) != "true" {
             return Ok(status);
         }
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }

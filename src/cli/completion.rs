@@ -5,13 +5,13 @@ use std::io;
 use tokio::time::sleep;
 
 use super::client::{NodeClient, field, int, items, text};
-use super::orders::LOOK;
+use super::orders::CHECK_INTERVAL;
 use super::output::eprint_line;
 use super::survey::{Entrance, SurveyedNode, connect_to};
 use crate::resp::Reply;
 
 /// After so many looks at which nothing happens, nothing more is expected.
-const IDLE_LOOKS: u32 = 20;
+const IDLE_CHECKS: u32 = 20;
 
 /// Waits until the comparisons of `DYNAMO.SYNC NOW` are done.
 pub(super) async fn until_compared(client: &mut NodeClient) -> io::Result<()> {
@@ -27,12 +27,12 @@ pub(super) async fn until_compared(client: &mut NodeClient) -> io::Result<()> {
         } else if *field(&status, "running") == Reply::Nil {
             idle += 1;
         }
-        if idle == IDLE_LOOKS {
+        if idle == IDLE_CHECKS {
             return Err(io::Error::other(format!(
                 "{left} copies are not compared yet: 'redynamo status' shows which node is down or takes no writes"
             )));
         }
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -51,13 +51,13 @@ pub(super) async fn until_known_to_all(
         .map(SurveyedNode::of)
         .filter_map(|node| Some((connect_to(entrance, &node).ok()?, node.name)))
         .collect();
-    for _ in 0..IDLE_LOOKS {
+    for _ in 0..IDLE_CHECKS {
         let ours = knowledge(client)?;
         behind.retain_mut(|(other, _)| knowledge(other).is_ok_and(|theirs| theirs != ours));
         if behind.is_empty() {
             break;
         }
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
     }
     for (_, name) in behind {
         eprint_line(format_args!("Warning: {name} has not heard of this yet"));

@@ -1,17 +1,14 @@
 //! Changes by which members go: what they may cost, and when they are over.
 
 use std::io;
-use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::client::{NodeClient, field, int, items, text};
-use super::orders::LOOK;
+use super::orders::CHECK_INTERVAL;
 use super::survey::{Entrance, SurveyedNode, connect_to};
+use crate::base::timeouts::cli::MEMBER_DOWN_TIMEOUT;
 use crate::resp::Reply;
-
-/// How long a member may be down before the command line stops waiting for it: time for a quick restart.
-const DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The nodes of the changes that begin with `verb`, in a list such as `["REMOVE a", "LEAVE b"]`.
 pub(super) fn nodes_to(verb: &str, changes: &Reply) -> Vec<String> {
@@ -108,7 +105,7 @@ pub(super) async fn wait_until_gone(
                 down.join(", ")
             )));
         }
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         layout = client.ask(&["DYNAMO.LAYOUT"]).map_err(|error| {
             io::Error::other(format!(
                 "the asked node no longer answers ({error}): 'redynamo layout' on another one shows whether {name} has left"
@@ -122,12 +119,12 @@ pub(super) async fn wait_until_gone(
 pub(super) struct DownTimer(Option<Instant>);
 
 impl DownTimer {
-    /// The members that are down, once some have been for [`DOWN_TIMEOUT`].
+    /// The members that are down, once some have been for [`MEMBER_DOWN_TIMEOUT`].
     pub(super) fn overdue(&mut self, layout: &Reply) -> Option<Vec<String>> {
         let nodes = items(field(layout, "nodes")).iter();
         let down = nodes.filter(|node| *field(node, "live") == Reply::Bool(false));
         let down: Vec<String> = down.map(|node| text(field(node, "node"))).collect();
         self.0 = (!down.is_empty()).then(|| self.0.unwrap_or_else(Instant::now));
-        (self.0?.elapsed() >= DOWN_TIMEOUT).then_some(down)
+        (self.0?.elapsed() >= MEMBER_DOWN_TIMEOUT).then_some(down)
     }
 }

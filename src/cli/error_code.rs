@@ -44,9 +44,9 @@ impl ErrorCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::budget::NO_MEMORY;
     use crate::commands::core::errors::{NO_AUTH, SYNTAX, WRONG_TYPE};
     use crate::commands::scripting::NO_SCRIPT;
+    use crate::memory::NO_MEMORY;
 
     #[test]
     fn the_code_is_the_whole_first_word() {

@@ -14,13 +14,12 @@ use super::output::eprint_line;
 use super::survey::Entrance;
 use super::{Refusal, help, raw_words, take_value};
 use crate::base::crc64;
+use crate::base::timeouts::cli::EXPORT_SILENCE_TIMEOUT;
 use crate::commands::node::follow::ANY_VERSION;
 use crate::rdb::write::RdbVersion;
 use crate::replication::export::ExportSummary;
 use crate::server::observe::survey::status::bytes;
 
-/// How long the node may be silent: it may have to read a very large collection.
-const TIMEOUT: Duration = Duration::from_secs(300);
 const STDOUT: &str = "-";
 
 const DETAILS: &str = "\
@@ -102,7 +101,7 @@ impl ExportOptions {
     }
 
     fn ask(&self, entrance: &Entrance) -> io::Result<(ExportSummary, impl BufRead)> {
-        let mut client = NodeClient::connect(entrance, TIMEOUT)
+        let mut client = NodeClient::connect(entrance, EXPORT_SILENCE_TIMEOUT)
             .map_err(|error| super::mistakes::with_cure(entrance, error))?;
         let version = self
             .version

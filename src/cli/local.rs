@@ -22,18 +22,13 @@ use super::Refusal;
 use super::ping::{is_serving, ping};
 use super::secrets::conceal;
 use super::survey::Entrance;
+use crate::base::timeouts::cli::{LOCAL_PING_TIMEOUT, LOCAL_START_TIMEOUT, LOCAL_STOP_TIMEOUT};
 use crate::config::{Config, Settings, Sources};
 use crate::tls::Tls;
 use crate::tls::authority::Authority;
 
-/// How long a node may take from its start to its first answer.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long nodes may take to stop before they are killed, beside the time that they give their clients.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting node is asked whether it answers.
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// How long one such question may take.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings that each node needs its own value of, so one value for all nodes is refused.
 const OWN: [&str; 4] = ["join", "node-name", "logfile", "pidfile"];
@@ -103,7 +98,7 @@ impl Plan {
             .collect::<Result<_, _>>()?;
         Ok(Plan {
             nodes,
-            stop_timeout: first.config().shutdown_timeout + STOP_TIMEOUT,
+            stop_timeout: first.config().shutdown_timeout + LOCAL_STOP_TIMEOUT,
         })
     }
 }
@@ -433,7 +428,7 @@ impl<'p> Cluster<'p> {
 
     /// Waits for all nodes to answer, then tells of deaths until none is left.
     async fn serve(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + START_TIMEOUT;
+        let deadline = Instant::now() + LOCAL_START_TIMEOUT;
         for node in &self.plan.nodes {
             tokio::select! {
                 answered = timeout_at(deadline, answers(&node.entrance)) => {
@@ -515,7 +510,7 @@ impl<'p> Cluster<'p> {
         }
         for reader in self.readers {
             // A node's own child may hold the other end for longer: then its words are not waited for.
-            let _ = timeout(ASK_TIMEOUT, reader).await;
+            let _ = timeout(LOCAL_PING_TIMEOUT, reader).await;
         }
         say(&self.output, "All nodes have stopped.");
     }
@@ -535,13 +530,13 @@ async fn attend(
     mut kill: watch::Receiver<bool>,
     died: UnboundedSender<(usize, io::Result<ExitStatus>)>,
 ) {
-    let told = async {
+    let signalled = async {
         // An error means that the cluster is dropped: the same.
         let _ = kill.wait_for(|kill| *kill).await;
     };
     let status = tokio::select! {
         status = child.wait() => Some(status),
-        () = told => None,
+        () = signalled => None,
     };
     let status = match status {
         Some(status) => status,
@@ -571,7 +566,7 @@ async fn print(name: String, from: impl AsyncRead + Unpin, output: Output) {
 async fn answers(entrance: &Entrance) {
     loop {
         let asked = entrance.clone();
-        let answer = spawn_blocking(move || ping(&asked, ASK_TIMEOUT)).await;
+        let answer = spawn_blocking(move || ping(&asked, LOCAL_PING_TIMEOUT)).await;
         if matches!(answer, Ok(Ok(answer)) if is_serving(&answer)) {
             return;
         }

@@ -414,7 +414,7 @@ pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
         .enable_all()
         .build();
     let shown = runtime.and_then(|runtime| {
-        let shown = runtime.block_on(look(view, entrance));
+        let shown = runtime.block_on(show_survey(view, entrance));
         // The output is complete, so a node that hangs must not delay the exit.
         runtime.shutdown_background();
         shown
@@ -430,7 +430,7 @@ pub fn show(view: SurveyView, entrance: &survey::Entrance) -> ExitCode {
 }
 
 /// Whether nothing is bad.
-async fn look(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<bool> {
+async fn show_survey(view: SurveyView, entrance: &survey::Entrance) -> std::io::Result<bool> {
     if view == SurveyView::Top {
         if !std::io::stdout().is_terminal() {
             return Err(std::io::Error::other(

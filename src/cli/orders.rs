@@ -10,21 +10,19 @@ use clap::Command;
 use serde_json::{Map, Value};
 use tokio::time::{Instant, sleep};
 
-use super::backup;
 use super::client::{NodeClient, STARTING, field, int, items, text};
 use super::completion::{until_compared, until_known_to_all};
 use super::departure::{self, DownTimer};
 use super::output::{eprint, eprint_line, print_line};
-use super::raw_words;
 use super::survey::{Entrance, connect, named};
+use super::{backup, raw_words};
+use crate::base::timeouts::cli::JOIN_TIMEOUT;
 use crate::commands::core::known_error::KnownError;
 use crate::resp::Reply;
 use crate::server::observe::survey::status::{bytes, duration, table};
 
 /// How often to ask how a change gets on.
-pub(super) const LOOK: Duration = Duration::from_millis(300);
-/// How long a node that has just come may take until the change begins that gives it its part.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// Characters of the bar that shows it.
 const BAR: usize = 30;
 
@@ -216,10 +214,10 @@ impl Order {
                     let layout = client.ask(&["DYNAMO.LAYOUT"])?;
                     if without_part(&layout).is_empty() || Instant::now() > until {
                         until_known_to_all(client, entrance).await?;
-                        self.tell_in_force(&layout);
+                        self.report_in_force(&layout);
                         return Ok(true);
                     }
-                    sleep(LOOK).await;
+                    sleep(CHECK_INTERVAL).await;
                 }
             }
             ["scrub"] => {
@@ -337,7 +335,7 @@ impl Order {
         }
         let layout = departure::wait_until_gone(client, &leaving, layout).await?;
         until_known_to_all(client, entrance).await?;
-        self.tell_in_force(&layout);
+        self.report_in_force(&layout);
         Ok(true)
     }
 
@@ -366,7 +364,7 @@ impl Order {
         self.follow(client, removes).await
     }
 
-    fn tell_in_force(&self, layout: &Reply) {
+    fn report_in_force(&self, layout: &Reply) {
         if !self.json {
             print_line(format_args!(
                 "Layout {} is in force, and none is on its way",
@@ -425,7 +423,7 @@ impl Order {
             }
             let Some(now) = now else { return Ok(end) };
             last = now;
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 }

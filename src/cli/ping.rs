@@ -20,7 +20,7 @@ pub fn ping(entrance: &Entrance, timeout: Duration) -> io::Result<String> {
 }
 
 /// How often to ask a node that is awaited.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until a node serves and has caught up, and the cluster has nothing more to wait for. Asks at least
 /// once; the error is what it lacked in the end.
@@ -57,7 +57,7 @@ pub fn wait(entrance: &Entrance, timeout: Duration) -> Result<(), String> {
                 entrance.address
             ));
         }
-        sleep(LOOK);
+        sleep(CHECK_INTERVAL);
     }
 }
 

@@ -12,7 +12,7 @@ use crate::resp::Reply;
 use crate::storage::DAMAGE_HELP;
 
 /// How often to ask whether a node has finished.
-const LOOK: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One row for each node, and whether all data is intact now.
 pub(super) async fn run(entrance: &Entrance, client: &mut NodeClient) -> io::Result<(Reply, bool)> {
@@ -44,7 +44,7 @@ async fn scrub(entrance: &Entrance, node: &SurveyedNode) -> io::Result<Reply> {
     let mut client = connect_to(entrance, node)?;
     client.ask(&["DYNAMO.SCRUB", "NOW"])?;
     loop {
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
         let status = client.ask(&["DYNAMO.SCRUB"])?;
         if *field(&status, "running") != Reply::Bool(true) {
             return Ok(status);

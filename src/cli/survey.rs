@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use rustls::ClientConfig;
@@ -11,15 +11,13 @@ use tokio::task::spawn_blocking;
 
 use super::client::{NodeClient, STARTING, field, items, text};
 use super::mistakes::with_cure;
+use crate::base::timeouts::cli::NODE_REPLY_TIMEOUT;
 use crate::config::Config;
 use crate::peer::Objection;
 use crate::resp::Reply;
 use crate::server::observe::survey::NoReport;
 pub use crate::server::observe::survey::{Own, Survey, SurveyedNode};
 use crate::tls::{self, TlsError};
-
-/// How long a node may take for an answer.
-const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Settings that `doctor` compares.
 const SETTINGS: &str = "*";
@@ -122,7 +120,7 @@ impl Survey {
 
 /// Connects to the node that the user has named.
 pub(super) fn connect(entrance: &Entrance) -> io::Result<NodeClient> {
-    NodeClient::connect(entrance, TIMEOUT)
+    NodeClient::connect(entrance, NODE_REPLY_TIMEOUT)
         .map_err(|error| named(entrance, with_cure(entrance, error)))
 }
 
@@ -142,8 +140,8 @@ pub(super) fn named(entrance: &Entrance, error: io::Error) -> io::Error {
 /// Connects to a member. Fails if another node has taken its address: see rule 15 (identity).
 pub(super) fn connect_to(entrance: &Entrance, member: &SurveyedNode) -> io::Result<NodeClient> {
     let entrance = entrance.at(member);
-    let mut client =
-        NodeClient::connect(&entrance, TIMEOUT).map_err(|error| named(&entrance, error))?;
+    let mut client = NodeClient::connect(&entrance, NODE_REPLY_TIMEOUT)
+        .map_err(|error| named(&entrance, error))?;
     check_identity(&client.ask(&["DYNAMO.NODES"])?, member)?;
     Ok(client)
 }
@@ -159,7 +157,7 @@ fn check_identity(members: &Reply, member: &SurveyedNode) -> io::Result<()> {
 }
 
 fn ask(entrance: &Entrance, member: &SurveyedNode) -> io::Result<Own> {
-    let (members, own) = report(&mut NodeClient::connect(entrance, TIMEOUT)?)?;
+    let (members, own) = report(&mut NodeClient::connect(entrance, NODE_REPLY_TIMEOUT)?)?;
     check_identity(&members, member).map(|()| own)
 }
 

@@ -113,12 +113,12 @@ impl Screen {
     /// Keys that are used most, all nodes together.
     fn hot_keys(&self) -> Vec<(String, f64)> {
         let mut all = std::collections::BTreeMap::<&str, f64>::new();
-        let heard = self
+        let reported = self
             .now
             .iter()
             .flat_map(Survey::answered)
             .flat_map(|(_, own)| &own.hot_keys);
-        heard.for_each(|(key, rate)| *all.entry(key).or_default() += rate);
+        reported.for_each(|(key, rate)| *all.entry(key).or_default() += rate);
         let mut all: Vec<_> = all
             .into_iter()
             .map(|(key, rate)| (key.to_owned(), rate))

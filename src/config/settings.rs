@@ -179,7 +179,7 @@ impl Settings {
         *values = next;
         let before = self.config.swap(Arc::new(config));
         drop(values);
-        self.tell(&changed, &before.doubts);
+        self.log_changes(&changed, &before.doubts);
         Ok(changed.iter().map(|directive| directive.name).collect())
     }
 
@@ -225,7 +225,7 @@ impl Settings {
         if let Some(config) = adopted {
             let before = self.config.swap(Arc::new(config));
             drop(values);
-            self.tell(&changed, &before.doubts);
+            self.log_changes(&changed, &before.doubts);
         }
         changed
     }
@@ -250,7 +250,7 @@ impl Settings {
     }
 
     /// Reports changes to the log and to watchers. The doubts in `known` have been logged before.
-    fn tell(&self, changed: &[&'static Directive], known: &[String]) {
+    fn log_changes(&self, changed: &[&'static Directive], known: &[String]) {
         for directive in changed
             .iter()
             .filter(|directive| directive.meaning == Meaning::Ignored)

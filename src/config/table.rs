@@ -48,7 +48,7 @@ pub struct Directive {
 /// The part of a running node that is updated when a setting changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reload {
-    /// It is read where it is used, or handed to the node by `configure` in `server/host.rs`.
+    /// It is read where it is used, or handed to the node by `configure` in `server/cluster_settings.rs`.
     General,
     /// The store's sync policy.
     SyncPolicy,

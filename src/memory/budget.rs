@@ -1,4 +1,4 @@
-//! The memory that large requests, replies and messages take while they are in flight.
+//! Counts the bytes of one use of memory, such as large values in flight or commands in progress, against a limit.
 //!
 //! A [`Share`] is given back when it is dropped. Attached to the bytes that it stands for, it lasts exactly as long as they
 //! do, in whichever task holds them last.
@@ -24,6 +24,9 @@ pub const CHANGED_ROW_BYTES: usize = 768;
 pub struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
+    shares: AtomicUsize,
+    /// Only [`Budget::enter`] checks this limit.
+    max_shares: usize,
 }
 
 /// Bytes taken from a [`Budget`].
@@ -44,11 +47,27 @@ impl Default for Budget {
         Budget {
             limit: AtomicUsize::new(usize::MAX),
             used: AtomicUsize::new(0),
+            shares: AtomicUsize::new(0),
+            max_shares: usize::MAX,
         }
     }
 }
 
 impl Budget {
+    /// A budget that also limits the number of entries.
+    pub fn for_queue(max_shares: usize, max_bytes: usize) -> Arc<Budget> {
+        Arc::new(Budget {
+            limit: max_bytes.into(),
+            max_shares,
+            ..Budget::default()
+        })
+    }
+
+    /// The number of shares that are held.
+    pub fn shares(&self) -> usize {
+        self.shares.load(Ordering::Relaxed)
+    }
+
     /// Changes the limit. What is in flight stays.
     pub fn set_limit(&self, bytes: usize) {
         self.limit.store(bytes, Ordering::Relaxed);
@@ -60,7 +79,7 @@ impl Budget {
     }
 
     /// Whether so many bytes could be taken now.
-    pub fn has_room(&self, bytes: usize) -> bool {
+    pub fn has_capacity(&self, bytes: usize) -> bool {
         self.used().saturating_add(bytes) <= self.limit.load(Ordering::Relaxed)
     }
 
@@ -75,8 +94,16 @@ impl Budget {
         (HEADROOM.fits(bytes) && share.grow(bytes)).then_some(share)
     }
 
+    /// Admits an entry to a queue, unless the queue is full. An entry that exceeds the whole limit is admitted alone.
+    pub fn enter(self: &Arc<Self>, bytes: usize) -> Option<Share> {
+        let fits =
+            self.shares() < self.max_shares && (self.has_capacity(bytes) || self.used() == 0);
+        fits.then(|| self.force(bytes))
+    }
+
     /// Takes bytes beyond the limit too, for what cannot be refused any more.
     pub fn force(self: &Arc<Self>, bytes: usize) -> Share {
+        self.shares.fetch_add(1, Ordering::Relaxed);
         self.used.fetch_add(bytes, Ordering::Relaxed);
         Share {
             budget: self.clone(),
@@ -113,6 +140,7 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
+        self.budget.shares.fetch_sub(1, Ordering::Relaxed);
         self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
@@ -138,6 +166,21 @@ mod tests {
         assert_eq!(budget.force(3).bytes(), 3);
         assert_eq!(budget.used(), 8);
         drop(slice);
-        assert!(budget.has_room(10) && !budget.has_room(11));
+        assert!(budget.has_capacity(10) && !budget.has_capacity(11));
+    }
+
+    #[test]
+    fn what_is_too_much_is_refused_until_something_has_left() {
+        let load = Budget::for_queue(2, 100);
+        let one = load.enter(10).unwrap();
+        let other = load.enter(10).unwrap();
+        assert!(load.enter(1).is_none(), "too many");
+        drop(one);
+        assert!(load.enter(91).is_none(), "too much");
+        let third = load.enter(90).unwrap();
+        assert_eq!((load.shares(), load.used()), (2, 100));
+        drop((other, third));
+        assert!(load.enter(1_000).is_some(), "alone anything may enter");
+        assert_eq!((load.shares(), load.used()), (0, 0));
     }
 }

@@ -1,21 +1,8 @@
-//! How `maxmemory` is shared out, and the watch that keeps the process within it.
+//! How `maxmemory` is shared out.
 //!
 //! Shares are fixed, since a cache that shrinks gives the system little back: the rows that stay lie on most of its pages.
 //! The row cache yields to what grows slowly and has no share, such as the allocator's waste. What grows fast, as a command
-//! does, is held to the [headroom](crate::base::headroom).
-
-use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::time::sleep;
-
-use super::Server;
-use super::memory_gauge::GAUGE;
-use super::observe::system;
-use crate::base::headroom::HEADROOM;
-use crate::config::Config;
-use crate::env::blocking;
-use crate::node::Node;
+//! does, is held to the [headroom](crate::memory).
 
 const MIB: u64 = 1 << 20;
 /// A smaller `maxmemory` counts as this much.
@@ -28,10 +15,6 @@ const LARGEST_SEGMENT: u64 = 64 * MIB;
 const SEGMENTS: u64 = 8;
 /// Bytes of `maxmemory` that each client needs: about twice what one takes that waits for its turn.
 const CLIENT_BYTES: u64 = 12 << 10;
-/// Bytes that cached rows leave free for each client: idle ones may all wake faster than the cache can shrink.
-const WAKING_BYTES: u64 = 3 << 10;
-/// How often the watch looks.
-const LOOK: Duration = Duration::from_millis(100);
 
 /// Bytes for each use of memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,56 +25,62 @@ pub struct MemoryShares {
     pub is_set: bool,
     /// For decoded rows.
     pub rows: u64,
+    /// The size below which the row cache does not shrink.
+    pub min_rows: u64,
     /// For blocks of the tables.
     pub blocks: u64,
     /// For one segment of the write-ahead log.
     pub segment: u64,
     /// For large requests, replies and messages.
-    pub in_flight: u64,
+    pub in_flight: usize,
+    /// For the commands that this node coordinates.
+    pub commands: usize,
+    /// For deltas that are replicated after their replies.
+    pub deltas: usize,
+    /// For cached scripts.
+    pub scripts: usize,
+    /// For changes that wait for their commit.
+    pub commits: usize,
+    /// For the requests that wait for one peer.
+    pub peer_link: usize,
+    /// For the waiting requests and unread replies of all connections.
+    pub client_buffers: usize,
+    /// For the access statistics of eviction.
+    pub key_stats: u64,
 }
 
 impl MemoryShares {
-    /// The shares of a node with these settings on this machine.
-    pub fn of(config: &Config) -> MemoryShares {
-        let total = system::total_memory();
-        MemoryShares::within(total, config.maxmemory, config.max_in_flight)
-    }
-
-    fn within(total: u64, maxmemory: Option<u64>, max_in_flight: Option<u64>) -> MemoryShares {
+    /// The shares on a machine with `total` bytes of memory.
+    pub fn within(total: u64, maxmemory: Option<u64>, max_in_flight: Option<u64>) -> MemoryShares {
         let all = maxmemory.unwrap_or(total / 4).max(LEAST);
         let (blocks, segment) = (all / 8, (all / 5 / SEGMENTS).min(LARGEST_SEGMENT));
         // A machine of 1 GB takes a value of 512 MB.
         let chosen = if total > 0 { total / 5 * 3 } else { u64::MAX };
         let in_flight = max_in_flight.unwrap_or(maxmemory.map_or(chosen, |_| all / 4));
         let others = BASE + blocks + segment * SEGMENTS + maxmemory.map_or(0, |_| in_flight);
+        let min_rows = all / 64;
+        // Queues are limited only if `maxmemory` is set. They are seldom full together, so their shares overlap the others.
+        let queue = |one_in: u64| maxmemory.map_or(usize::MAX, |_| as_size(all / one_in));
         MemoryShares {
             all,
             is_set: maxmemory.is_some(),
-            rows: all.saturating_sub(others).max(least_rows(all)),
+            rows: all.saturating_sub(others).max(min_rows),
+            min_rows,
             blocks,
             segment,
-            in_flight,
+            in_flight: as_size(in_flight),
+            commands: queue(4),
+            deltas: queue(16),
+            scripts: queue(64),
+            commits: queue(16),
+            peer_link: queue(16),
+            client_buffers: queue(8),
+            key_stats: all / 16,
         }
     }
 
-    /// A part of `maxmemory` for a queue; no bound unless that was set. Queues and what is in flight are seldom full together.
-    pub fn part(&self, one_in: u64) -> usize {
-        let bytes = self.is_set.then(|| self.all / one_in);
-        bytes.map_or(usize::MAX, as_size)
-    }
-
-    /// Hands a node the shares of its queues.
-    pub(super) fn limit(&self, node: &Node) {
-        let replica = node.replica();
-        replica.pages().budget().set_limit(as_size(self.in_flight));
-        replica.committer().set_limit_at_most(self.part(16));
-        node.evictor.limit_stats(self.all / 16);
-        node.coordinator
-            .limit_queues(self.part(4), self.part(16), self.part(64));
-    }
-
     /// The row cache's next capacity, given what it may hold and holds, and what the process takes.
-    fn next_rows(&self, capacity: u64, held: u64, resident: u64) -> u64 {
+    pub fn next_rows(&self, capacity: u64, held: u64, resident: u64) -> u64 {
         let next = if resident > self.tight() {
             let held = held.min(capacity);
             held.saturating_sub((resident - self.tight()).max(held / 8))
@@ -100,12 +89,12 @@ impl MemoryShares {
         } else {
             capacity
         };
-        next.min(self.rows).max(least_rows(self.all))
+        next.min(self.rows).max(self.min_rows)
     }
 
     /// The most that work may let the process take: a little more than all, which leaves most of a tenth for what is too small
     /// to be refused. The store keeps the shares that it was `opened` with.
-    fn ceiling(&self, opened: &MemoryShares) -> usize {
+    pub fn ceiling(&self, opened: &MemoryShares) -> usize {
         let beyond = opened.of_store().saturating_sub(self.of_store());
         let ceiling = self.all.saturating_add(self.all / 50 + beyond);
         if self.is_set {
@@ -120,69 +109,19 @@ impl MemoryShares {
     }
 
     /// From where on memory is given back. Under a limit that was set, the rest is the headroom of commands.
-    fn tight(&self) -> u64 {
+    pub fn tight(&self) -> u64 {
         self.all / 20 * if self.is_set { 17 } else { 19 }
     }
 }
 
-/// `maxclients`, or as many as `maxmemory` has room for.
-pub(super) fn most_clients(config: &Config) -> usize {
-    let room = config
-        .maxmemory
-        .map_or(u64::MAX, |all| all.max(LEAST) / CLIENT_BYTES);
-    as_size(room.min(config.maxclients.into()))
-}
-
-fn least_rows(all: u64) -> u64 {
-    all / 64
+/// `maxclients`, or the lower number of clients that fit into `maxmemory`.
+pub fn max_clients(maxmemory: Option<u64>, maxclients: u32) -> usize {
+    let fitting = maxmemory.map_or(u64::MAX, |all| all.max(LEAST) / CLIENT_BYTES);
+    as_size(fitting.min(maxclients.into()))
 }
 
 fn as_size(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
-}
-
-impl Server {
-    /// Keeps the process within its memory, for as long as it runs.
-    pub async fn watch_memory(self: Arc<Self>) {
-        let total = system::total_memory();
-        let shares = || {
-            let config = self.settings.config();
-            MemoryShares::within(total, config.maxmemory, config.max_in_flight)
-        };
-        let opened = shares();
-        loop {
-            let shares = shares();
-            HEADROOM.set_limit(shares.ceiling(&opened), GAUGE);
-            self.clients.buffers.set_limit(shares.part(8));
-            let node = self.node();
-            let env = node.coordinator.env.clone();
-            let for_clients = self.clients.len() as u64 * WAKING_BYTES;
-            blocking(&*env, move || fit(&node, &shares, for_clients)).await;
-            sleep(LOOK).await;
-        }
-    }
-}
-
-/// Gives back free pages, cached rows and at last indexes if the process takes too much, and lets them grow again if it
-/// does not. Blocks.
-fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
-    let replica = node.replica();
-    let in_flight = replica.pages().budget().used() as u64;
-    let resident = || system::resident().saturating_sub(if shares.is_set { 0 } else { in_flight });
-    if resident() > shares.tight() {
-        system::purge();
-    }
-    let capacity = replica.cache_capacity();
-    let next = shares.next_rows(capacity, replica.cache_bytes(), resident() + for_clients);
-    if next != capacity {
-        replica.set_cache_bytes(next);
-    }
-    replica.spill_deadlines(shares.rows);
-    if next == least_rows(shares.all) && HEADROOM.is_tight() {
-        replica.shed();
-    } else if let Err(fault) = replica.relist() {
-        tracing::debug!(%fault, "range tombstones were not listed");
-    }
 }
 
 #[cfg(test)]
@@ -195,7 +134,7 @@ mod tests {
     fn the_shares_of_a_limit_add_up_to_no_more_than_it() {
         for all in [1, 128 * MIB, 512 * MIB, 3 * GIB, 200 * GIB] {
             let it = MemoryShares::within(16 * GIB, Some(all), None);
-            let sum = BASE + it.rows + it.blocks + it.segment * SEGMENTS + it.in_flight;
+            let sum = BASE + it.rows + it.blocks + it.segment * SEGMENTS + it.in_flight as u64;
             assert_eq!(sum, all.max(LEAST));
         }
     }
@@ -203,8 +142,10 @@ mod tests {
     #[test]
     fn without_a_limit_a_node_takes_a_quarter_and_large_values_beside_that() {
         let shares = MemoryShares::within(GIB, None, None);
-        assert_eq!((shares.all, shares.part(8)), (GIB / 4, usize::MAX));
-        assert!(shares.in_flight > 512 * MIB && shares.all + shares.in_flight < GIB);
+        assert_eq!((shares.all, shares.client_buffers), (GIB / 4, usize::MAX));
+        assert!(
+            shares.in_flight as u64 > 512 * MIB && shares.all + (shares.in_flight as u64) < GIB
+        );
     }
 
     #[test]

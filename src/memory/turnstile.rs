@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::base::headroom::HEADROOM;
+use super::HEADROOM;
 
 /// The places of a turnstile.
 const PLACES: usize = 128;

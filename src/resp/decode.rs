@@ -15,11 +15,11 @@ mod counting;
 
 use self::counting::Counting;
 use super::inline;
-use crate::base::budget::{Budget, COUNTED_FROM, NO_MEMORY};
 use crate::base::limits::{
     MAX_ARGUMENTS, MAX_ARGUMENTS_UNAUTHENTICATED, MAX_BULK_UNAUTHENTICATED, MAX_INLINE_BYTES,
 };
 use crate::base::num::parse_i64;
+use crate::memory::{Budget, COUNTED_FROM, NO_MEMORY};
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr2;
 use smallvec::SmallVec;

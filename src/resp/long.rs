@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use self::resume::Resume;
 use super::encode::{Protocol, encode, encode_head, encode_pair};
 use super::reply::Reply;
-use crate::base::headroom::{HEADROOM, NoHeadroom};
+use crate::memory::{HEADROOM, NoHeadroom};
 
 /// The kind of aggregate that a reply's elements form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,7 +6,7 @@
 
 use super::long::Long;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_signed, put_varint};
-use crate::base::headroom::NoHeadroom;
+use crate::memory::NoHeadroom;
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// Deepest nesting of a reply. Deeper ones are written as an error in the place of what lies too deep.

@@ -17,7 +17,7 @@ use crate::storage::{
 };
 
 /// How often to look whether calls under way have ended.
-const LOOK: Duration = Duration::from_millis(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A store that can be closed while it is shared.
 pub struct ClosableStore {
@@ -56,7 +56,7 @@ impl ClosableStore {
                 Err(shared) if Instant::now() < until => store = shared,
                 Err(_) => return false,
             }
-            sleep(LOOK);
+            sleep(CHECK_INTERVAL);
         }
     }
 
@@ -226,17 +226,17 @@ mod tests {
             .write(vec![Change::put(Space::Data, "k", "v")], Durability::Synced)
             .unwrap();
         let closed = std::thread::scope(|scope| {
-            let (tell, told) = std::sync::mpsc::channel();
+            let (sender, receiver) = std::sync::mpsc::channel();
             let (end, ended) = std::sync::mpsc::channel::<()>();
             let store = &store;
             scope.spawn(move || {
                 store.visit(Space::Data, b"", b"", &mut |_, _| {
-                    tell.send(()).unwrap();
+                    sender.send(()).unwrap();
                     let _ = ended.recv();
                     ControlFlow::Break(())
                 })
             });
-            told.recv().unwrap();
+            receiver.recv().unwrap();
             let closed = store.close(Duration::from_millis(20));
             end.send(()).unwrap();
             closed

@@ -10,15 +10,16 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::founding::{ClusterClaim, Seeds};
-use super::meeting::{DISMISSED, Introduction, LOOK_TIMEOUT, NoCluster, STRANGER, Welcome, dial};
+use super::meeting::{
+    DISMISSED, IDENTIFY_TIMEOUT, Introduction, NoCluster, STRANGER, Welcome, dial,
+};
 use super::peers::answer_without_cluster;
 use super::sockets::Listeners;
+use crate::base::timeouts::server::DIAL_TIMEOUT;
 use crate::cluster::{Member, Membership};
 use crate::config::Config;
 use crate::node::{CurrentNode, Node};
 
-/// How long one attempt to resolve or dial an address may take.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between rounds of attempts to join.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 /// How often a member searches for others: while it reaches none, and while it reaches some.
@@ -126,7 +127,7 @@ async fn what_is_at(address: &str) -> Option<String> {
         let read = stream.read(&mut said).await.ok()?;
         said.get(..read).and_then(|said| said.first().copied())
     };
-    let port = match timeout(LOOK_TIMEOUT, asking).await.ok()?? {
+    let port = match timeout(IDENTIFY_TIMEOUT, asking).await.ok()?? {
         b'+' | b'-' => "for clients",
         b'H' => "for HTTP",
         _ => return None,
@@ -145,7 +146,7 @@ pub async fn find_strangers(
 ) -> Option<ClusterClaim> {
     let greeting = introduction.hello_as(Some(membership.cluster), Some(me));
     for seed in seeds {
-        if let Ok(Err(error)) = timeout(LOOK_TIMEOUT, dial(seed, &greeting)).await
+        if let Ok(Err(error)) = timeout(IDENTIFY_TIMEOUT, dial(seed, &greeting)).await
             && error.kind() == STRANGER
         {
             return Some(ClusterClaim {

@@ -48,9 +48,12 @@ mod tests {
             .unwrap();
         assert!(accepted.as_raw_fd() > client.as_raw_fd() + 100);
         peer.write_all(b"hello").await.unwrap();
-        let mut heard = [0; 5];
-        accepted.read_exact(&mut heard).await.unwrap();
+        let mut received = [0; 5];
+        accepted.read_exact(&mut received).await.unwrap();
         drop(accepted);
-        assert_eq!((&heard, peer.read(&mut [0]).await.unwrap()), (b"hello", 0));
+        assert_eq!(
+            (&received, peer.read(&mut [0]).await.unwrap()),
+            (b"hello", 0)
+        );
     }
 }

@@ -49,9 +49,9 @@ impl OwnNode {
             ..Sources::default()
         };
         let settings = Arc::new(sources.load().map_err(StartError::because)?);
-        let server = Server::new(public.current.clone(), settings, Arc::default(), None);
+        let server = Server::new(public.current().clone(), settings, Arc::default(), None);
         // A new server applies its settings to the node, which must keep the real ones.
-        public.go_over_to(public.node());
+        public.switch_to(public.node());
         Ok(OwnNode {
             server,
             runtime: Handle::current(),
@@ -64,7 +64,7 @@ impl OwnNode {
         let (client, served) = UnixStream::pair()?;
         served.set_nonblocking(true)?;
         let stream = Stream::Unix(tokio::net::UnixStream::from_std(served)?);
-        let id = self.server.clients.next_id();
+        let id = self.server.client_register().next_id();
         let session = Session::new(id, String::new(), String::new(), true);
         tokio::spawn(self.server.clone().serve(stream, Requirement::No, session));
         Ok(client)
@@ -101,7 +101,7 @@ impl FirstLoad {
         tracing::info!("Loading {}", self.path.display());
         let own = OwnNode::beside(server)?;
         let (load, node) = (self.clone(), server.node());
-        let dir = server.settings.config().dir.clone();
+        let dir = server.settings().config().dir.clone();
         let memory = tokio::spawn(server.clone().watch_memory());
         let loaded = spawn_blocking(move || {
             importer(&load, own)?;

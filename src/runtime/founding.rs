@@ -66,7 +66,7 @@ pub enum Halt {
     /// The node has failed.
     Failed(StartError),
     /// Its directory holds nothing, and it is to join another cluster: one of its configuration, or of this address.
-    BeginAnew(Option<String>),
+    Restart(Option<String>),
 }
 
 impl From<StartError> for Halt {
@@ -79,12 +79,12 @@ impl From<StartError> for Halt {
 /// check whether it holds data.
 pub fn end_claimed(
     node: &Node,
-    life: OpenStore,
+    open: OpenStore,
     config: &Config,
     claim: ClusterClaim,
 ) -> Result<Halt, StartError> {
-    let store = life.store.clone();
-    end(node, life)?;
+    let store = open.store.clone();
+    end(node, open)?;
     Ok(judge(node, &*store, config, claim))
 }
 
@@ -117,7 +117,7 @@ pub fn give_way(config: &Config, claim: ClusterClaim) -> Halt {
         claim.at,
         claim.clusters
     );
-    Halt::BeginAnew(Some(claim.at).filter(|at| !config.join.contains(at)))
+    Halt::Restart(Some(claim.at).filter(|at| !config.join.contains(at)))
 }
 
 /// Where another cluster was that claimed this node.
@@ -142,7 +142,7 @@ pub fn two_truths(
 }
 
 /// Starts this program once more in the place of this process, with an empty directory. Returns only if that fails.
-pub fn begin_anew(config: &Config, join: Option<String>) -> StartError {
+pub fn restart(config: &Config, join: Option<String>) -> StartError {
     if let Err(error) = format::start_over(&config.dir) {
         return StartError::because(error);
     }

@@ -2,22 +2,20 @@
 //! none of them, since any thread that waits for a commit may perform it and hang on the disk. A
 //! thread that uses CPU is not stalled: a command over millions of elements ends by itself.
 
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use super::watch::Watchdog;
+use crate::base::timeouts::server::ORDERLY_EXIT_TIMEOUT;
 use crate::config::Settings;
 use crate::node::CurrentNode;
 use crate::server::observe::system::Process;
 use crate::storage::{Committer, SyncPolicy};
 
 /// How often to look.
-const LOOK: Duration = Duration::from_millis(100);
-/// How long after the disk's time is up the threads that serve may take to end the process in order.
-const LAST_TIMEOUT: Duration = Duration::from_secs(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A thread that computes for so much of the time between two looks is at work.
 const AT_WORK: Duration = Duration::from_millis(25);
@@ -28,17 +26,17 @@ pub fn begin(current: CurrentNode, settings: Arc<Settings>) -> io::Result<()> {
     let beating = pulse.clone();
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             beating.fetch_add(1, Ordering::Relaxed);
         }
     });
     thread::Builder::new()
         .name("redynamo-guard".to_owned())
-        .spawn(move || look(&current, &settings, &pulse))
+        .spawn(move || check(&current, &settings, &pulse))
         .map(drop)
 }
 
-fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
+fn check(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
     let began = Instant::now();
     let mut disk = Disk::default();
     let mut serving = Watchdog::default();
@@ -46,7 +44,7 @@ fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
     let mut computed_us = 0;
     let mut worked = 0;
     loop {
-        thread::sleep(LOOK);
+        thread::sleep(CHECK_INTERVAL);
         let Some(limit) = settings.config().disk_stall_timeout else {
             continue;
         };
@@ -54,7 +52,7 @@ fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
             began.elapsed(),
             current.load().replica().committer().clone(),
         );
-        let still = disk.look(now, &committer);
+        let still = disk.check(now, &committer);
         if still >= limit && !committer.has_failed() {
             committer.halt(&format!(
                 "the disk has done nothing for {} s",
@@ -67,7 +65,7 @@ fn look(current: &CurrentNode, settings: &Settings, pulse: &AtomicU64) {
             let before = std::mem::replace(&mut computed_us, cpu.system_us + cpu.user_us);
             worked += u64::from(u128::from(computed_us - before) >= AT_WORK.as_micros());
         }
-        if serving.look(now, u64::MAX, beats + worked) >= limit + LAST_TIMEOUT {
+        if serving.check(now, u64::MAX, beats + worked) >= limit + ORDERLY_EXIT_TIMEOUT {
             let dir = settings.config().dir.display().to_string();
             tracing::error!("The disk of {dir} holds all threads that serve: this process ends");
             std::process::exit(1);
@@ -83,15 +81,15 @@ struct Disk {
 }
 
 impl Disk {
-    fn look(&mut self, now: Duration, committer: &Committer) -> Duration {
+    fn check(&mut self, now: Duration, committer: &Committer) -> Duration {
         let (committed, synced) = (committer.committed().0, committer.synced().0);
         let to_sync = if committer.policy() == SyncPolicy::No {
             synced
         } else {
             committed
         };
-        let commits = self.commits.look(now, committer.last().0, committed);
-        commits.max(self.syncs.look(now, to_sync, synced))
+        let commits = self.commits.check(now, committer.last().0, committed);
+        commits.max(self.syncs.check(now, to_sync, synced))
     }
 }
 
@@ -105,31 +103,31 @@ mod tests {
         let committer = Committer::new(Arc::new(MemoryStore::new()), SyncPolicy::EverySec).unwrap();
         let mut disk = Disk::default();
         let second = Duration::from_secs(1);
-        let mut look = |at: u32| disk.look(second * at, &committer);
+        let mut check = |at: u32| disk.check(second * at, &committer);
         assert_eq!(
-            (look(0), look(1)),
+            (check(0), check(1)),
             (Duration::ZERO, Duration::ZERO),
             "there is nothing to do"
         );
         committer
             .submit([Change::put(Space::Data, "k", "v")], &[])
             .unwrap();
-        assert_eq!((look(2), look(3)), (second, second * 2));
+        assert_eq!((check(2), check(3)), (second, second * 2));
         committer.commit_pending();
         assert_eq!(
-            (look(4), look(5)),
+            (check(4), check(5)),
             (second, second * 2),
             "committed, and not synced"
         );
         committer.sync().unwrap();
-        assert_eq!(look(6), Duration::ZERO);
+        assert_eq!(check(6), Duration::ZERO);
         committer
             .submit([Change::put(Space::Data, "k", "v")], &[])
             .unwrap();
         committer.set_policy(SyncPolicy::No);
         committer.commit_pending();
         assert_eq!(
-            (look(7), look(8)),
+            (check(7), check(8)),
             (Duration::ZERO, Duration::ZERO),
             "nobody wants it synced"
         );

@@ -29,7 +29,7 @@ use crate::server::Server;
 use crate::storage::room::Room;
 use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
 
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a damaged node waits at least, so that a peer that has just decided to replace its store has left the quorums.
 const NOTICE: Duration = Duration::from_secs(2);
 /// Damage that still fails reads after so long is in the way: see [`Node::check_replaceable`].
@@ -96,11 +96,11 @@ fn check_node_rows(dir: &Path) -> Result<(), StoreKept> {
 /// Finds and repairs damage for as long as the process runs.
 pub async fn run(server: Arc<Server>) {
     HAS_STARTED.store(true, Ordering::Relaxed);
-    tokio::spawn(server.clone().scrub_loop());
-    tokio::spawn(server.clone().repair_loop());
+    tokio::spawn(server.scrubs().clone().scrub_loop());
+    tokio::spawn(server.scrubs().clone().repair_loop());
     let (mut undamaged_at, mut failed_reads) = (Instant::now(), 0);
     loop {
-        let (node, dir) = (server.node(), server.settings.config().dir.clone());
+        let (node, dir) = (server.node(), server.settings().config().dir.clone());
         let damage = node.replica().damage();
         let fails_reads = damage.failed_reads() != failed_reads;
         failed_reads = damage.failed_reads();
@@ -110,20 +110,20 @@ pub async fn run(server: Arc<Server>) {
             let is_in_the_way = fails_reads && waited >= IN_THE_WAY_AFTER;
             let checked = node.check_replaceable(is_in_the_way).await;
             let kept = checked.and_then(|()| check_node_rows(&dir)).err();
-            match (server.scrubs.set_kept(kept.clone()), kept) {
+            match (server.scrubs().set_kept(kept.clone()), kept) {
                 (_, None) => reason_to_replace = (waited >= NOTICE).then_some(what),
                 (true, Some(kept)) => tracing::warn!("The damaged store is kept: {kept}"),
                 (false, Some(_)) => {}
             }
         } else {
             undamaged_at = Instant::now();
-            server.scrubs.set_kept(None);
+            server.scrubs().set_kept(None);
         }
         if let Ok(Err(error)) = spawn_blocking(move || tend(&node, &dir, reason_to_replace)).await {
             tracing::warn!("the files for replacing a damaged store cannot be changed: {error}");
-            sleep(LOOK * 10).await;
+            sleep(CHECK_INTERVAL * 10).await;
         }
-        sleep(LOOK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

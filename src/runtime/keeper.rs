@@ -29,6 +29,7 @@ use super::links::Links;
 use super::watch::{DiskNeeds, mb};
 use super::{StartError, node_options, open_replica, open_store, start_committing};
 use crate::base::id::ActorId;
+use crate::base::timeouts::server::{DISK_PROBE_TIMEOUT, DISK_SPACE_TIMEOUT, STORE_CLOSE_TIMEOUT};
 use crate::cluster::Membership;
 use crate::config::{Config, Settings};
 use crate::metrics;
@@ -39,9 +40,9 @@ use crate::storage::room::Room;
 use crate::storage::{Committer, Store, StoreError, StoreUsage};
 
 /// How often to look.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often while little room is left: a fast writer uses up a small reserve between two usual looks.
-const CLOSE_LOOK: Duration = Duration::from_millis(5);
+const SHORT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// How long others have to learn that this node leaves the quorums.
 const NOTICE: Duration = Duration::from_millis(100);
 /// How often it is said that lines were left out of the log.
@@ -50,10 +51,6 @@ const MENTION: Duration = Duration::from_secs(10);
 const PROBE_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// After this long without a failure, the next one does not count as repeated.
 const WELL: Duration = Duration::from_secs(60);
-/// How long the disk may take for an answer about room, and for a probe.
-const TIMEOUT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// How long threads may take to leave a store that has failed, and calls to leave one that is closed.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a store that does not open is tried.
 const TRIES: u32 = 5;
 
@@ -86,7 +83,7 @@ pub struct Keeper {
     current: CurrentNode,
     env: Arc<TokioEnv>,
     links: Arc<Links>,
-    life: OpenStore,
+    open: OpenStore,
     recovered: Option<Instant>,
     room: Questions<std::io::Result<(Room, StoreUsage)>>,
     probes: Questions<std::io::Result<()>>,
@@ -99,20 +96,20 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// A keeper of the server's node, whose open store is `life`.
+    /// A keeper of the server's node, whose open store is `open`.
     pub fn new(
         server: Arc<Server>,
         env: Arc<TokioEnv>,
         links: Arc<Links>,
-        life: OpenStore,
+        open: OpenStore,
     ) -> Keeper {
         Keeper {
-            settings: server.settings.clone(),
-            current: server.current.clone(),
+            settings: server.settings().clone(),
+            current: server.current().clone(),
             server,
             env,
             links,
-            life,
+            open,
             recovered: None,
             room: Questions::default(),
             probes: Questions::default(),
@@ -134,9 +131,9 @@ impl Keeper {
             tokio::select! {
                 biased;
                 why = node.members.dismissed() => return Ended::Dismissed(why),
-                () = sleep(if closely { CLOSE_LOOK } else { LOOK }) => drop(node),
+                () = sleep(if closely { SHORT_CHECK_INTERVAL } else { CHECK_INTERVAL }) => drop(node),
             }
-            self.look_at_room().await;
+            self.check_disk_space().await;
             if mentioned.elapsed() >= MENTION {
                 mentioned = Instant::now();
                 self.mention_what_was_left_out();
@@ -162,8 +159,8 @@ impl Keeper {
     }
 
     /// Returns the store that is open now.
-    pub fn into_life(self) -> OpenStore {
-        self.life
+    pub fn into_store(self) -> OpenStore {
+        self.open
     }
 
     fn committer(&self) -> Committer {
@@ -171,7 +168,7 @@ impl Keeper {
     }
 
     /// Takes in less when room runs out, and all again when there is some.
-    async fn look_at_room(&mut self) {
+    async fn check_disk_space(&mut self) {
         let Some(Left { room, needs }) = self.room().await else {
             return;
         };
@@ -205,7 +202,7 @@ impl Keeper {
         if next == Intake::All {
             node.catch_up.catch_up_again();
         }
-        tell_everyone(node);
+        notify_peers(node);
     }
 
     /// Opens the store again as soon as the disk takes writes.
@@ -221,7 +218,7 @@ impl Keeper {
             PROBE_PAUSE.0
         };
         old.replica().committer().stop();
-        tell_everyone(old.clone());
+        notify_peers(old.clone());
         sleep(self.pause).await;
         self.until_the_disk_writes().await?;
         old.stop();
@@ -252,12 +249,15 @@ impl Keeper {
     async fn until_the_disk_writes(&mut self) -> Result<(), StartError> {
         let began = Instant::now();
         loop {
-            let left = self.life.committing.iter().all(JoinHandle::is_finished);
-            if !left && began.elapsed() > LEAVE_TIMEOUT {
+            let left = self.open.committing.iter().all(JoinHandle::is_finished);
+            if !left && began.elapsed() > STORE_CLOSE_TIMEOUT {
                 return Err(self.lost("a write to it does not return"));
             }
             let dir = self.dir();
-            let writes = self.probes.ask(TIMEOUT.1, move || probe(&dir)).await;
+            let writes = self
+                .probes
+                .ask(DISK_PROBE_TIMEOUT, move || probe(&dir))
+                .await;
             // Room for deletions is enough: they make more.
             let has_room = self.room().await.is_some_and(|Left { room, needs }| {
                 needs.intake(room.free, Intake::Nothing) != Intake::Nothing
@@ -272,9 +272,9 @@ impl Keeper {
     }
 
     async fn close(&self) -> Result<(), StartError> {
-        let store = self.life.store.clone();
-        let closing = tokio::task::spawn_blocking(move || store.close(LEAVE_TIMEOUT));
-        match timeout(LEAVE_TIMEOUT * 2, closing).await {
+        let store = self.open.store.clone();
+        let closing = tokio::task::spawn_blocking(move || store.close(STORE_CLOSE_TIMEOUT));
+        match timeout(STORE_CLOSE_TIMEOUT * 2, closing).await {
             Ok(Ok(true)) => Ok(()),
             _ => Err(self.lost("it cannot be closed")),
         }
@@ -283,16 +283,16 @@ impl Keeper {
     /// Opens the store again and makes a node over it: `old`, as if it had been killed and started.
     async fn open_again(&mut self, old: &Node) -> Result<Arc<Node>, StartError> {
         let (config, mut membership) = (self.settings.config(), old.membership());
-        let mut last_life = 0;
+        let mut last_incarnation = 0;
         if let Some(me) = membership.members.get_mut(&old.me) {
-            last_life = me.incarnation;
-            me.incarnation = wall_ms().max(last_life.saturating_add(1));
+            last_incarnation = me.incarnation;
+            me.incarnation = wall_ms().max(last_incarnation.saturating_add(1));
         }
         let members = membership.clone();
         let (opening, committed) = (config.clone(), old.replica().committer().committed_batch());
         let opened = tokio::task::spawn_blocking(move || open(&opening, &members, committed)).await;
-        let (replica, life) = opened.map_err(StartError::because)??;
-        self.life = life;
+        let (replica, open) = opened.map_err(StartError::because)??;
+        self.open = open;
         let node = Node::new(
             self.env.clone(),
             replica,
@@ -300,7 +300,7 @@ impl Keeper {
             old.me,
             node_options(&config),
         );
-        node.members.remembers(last_life);
+        node.members.remembers(last_incarnation);
         Ok(node)
     }
 
@@ -310,13 +310,13 @@ impl Keeper {
         node.start();
         self.links.introduce(&node);
         node.gossip.ping_all().await;
-        self.server.go_over_to(node);
+        self.server.switch_to(node);
     }
 
     async fn room(&mut self) -> Option<Left> {
-        let (dir, store) = (self.dir(), self.life.store.clone());
-        let look = move || Ok((Room::at(&dir)?, store.usage()));
-        let (room, usage) = self.room.ask(TIMEOUT.0, look).await?.ok()?;
+        let (dir, store) = (self.dir(), self.open.store.clone());
+        let measure = move || Ok((Room::at(&dir)?, store.usage()));
+        let (room, usage) = self.room.ask(DISK_SPACE_TIMEOUT, measure).await?.ok()?;
         let needs = DiskNeeds::of(self.settings.config().disk_free_min, room.size, &usage);
         self.server.note_disk(DiskSpace {
             free: room.free,
@@ -374,13 +374,13 @@ fn open(
     match opened {
         Ok((replica, committing)) => Ok((replica, OpenStore { store, committing })),
         Err(error) => {
-            store.close(LEAVE_TIMEOUT);
+            store.close(STORE_CLOSE_TIMEOUT);
             Err(error)
         }
     }
 }
 
 /// Tells all peers this node's state without waiting for the next ping.
-fn tell_everyone(node: Arc<Node>) {
+fn notify_peers(node: Arc<Node>) {
     tokio::spawn(async move { node.gossip.ping_all().await });
 }

@@ -31,13 +31,13 @@ mod tests {
     #[test]
     fn it_waits_for_the_end_of_its_input_and_no_longer() {
         let (mut reader, writer) = io::pipe().unwrap();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let waiting =
-            thread::spawn(move || until_closed(&mut reader, move || tell.send(()).unwrap()));
+            thread::spawn(move || until_closed(&mut reader, move || sender.send(()).unwrap()));
         io::Write::write_all(&mut &writer, b"noise\n").unwrap();
-        assert_eq!(told.try_recv(), Err(mpsc::TryRecvError::Empty));
+        assert_eq!(receiver.try_recv(), Err(mpsc::TryRecvError::Empty));
         drop(writer);
         waiting.join().unwrap();
-        assert_eq!(told.recv(), Ok(()));
+        assert_eq!(receiver.recv(), Ok(()));
     }
 }

@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, WriteHalf};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +23,9 @@ use super::meeting::{DISMISSED, Greeting, Introduction, STRANGER, abandon, dial}
 use super::outbox::Outbox;
 use super::protection::{self, LinkPolicy, Protection};
 use crate::base::id::NodeId;
+use crate::base::timeouts::server::{
+    FIRST_ATTEMPTS_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENCE_TIMEOUT,
+};
 use crate::cluster::{FEATURES, Member};
 use crate::env::CallError;
 use crate::metrics;
@@ -37,15 +40,10 @@ const MAX_WAITING_BYTES: usize = 64 << 20;
 const MAX_WAITING: usize = 65_536;
 /// The least number of requests in flight at which abandoned ones are swept out.
 const LEAST_TO_SWEEP: usize = 1024;
-/// How long a connection may take to be made and trusted.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often first attempts are looked at.
-const LOOK: Duration = Duration::from_millis(5);
+/// How often a link that changes its connection checks for the last response on the old one.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Pauses between attempts: at first, at most.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
-/// A link that has brought no answer for so long, although there are pings to be answered, is made anew. TCP would wait longer
-/// before each attempt to send again, so that after a cut of a minute it took nearly another one.
-const SILENCE: Duration = Duration::from_secs(3);
 /// Bytes that a peer takes in a microsecond, at least, before it gets to the pings behind them.
 const TAKEN_PER_MICRO: u64 = 4;
 
@@ -76,13 +74,13 @@ struct Link {
     bell: Notify,
     /// Notified when the peer has dialled this node, which shows that it is up.
     there: Notify,
+    /// Set when the first attempt to connect has succeeded or failed.
+    tried: watch::Sender<bool>,
 }
 
 #[derive(Default)]
 struct LinkState {
     up: bool,
-    /// It was made once, or an attempt failed.
-    tried: bool,
     /// The features that both nodes have.
     features: u64,
     out: Outbox,
@@ -157,13 +155,14 @@ impl Links {
     /// too incomplete to serve clients.
     pub async fn first_attempts(&self, current: &CurrentNode, introduction: &Introduction) {
         self.begin_missing(current, introduction);
+        let attempts: Vec<_> = self.links.iter().map(|it| it.tried.subscribe()).collect();
         let tried = async {
-            while !self.links.iter().all(|link| link.state.lock().tried) {
-                sleep(LOOK).await;
+            for mut attempt in attempts {
+                let _ = attempt.wait_for(|tried| *tried).await;
             }
         };
         // An attempt ends in its own time; this is only said again.
-        let _ = timeout(CONNECT_TIMEOUT * 2, tried).await;
+        let _ = timeout(FIRST_ATTEMPTS_TIMEOUT, tried).await;
     }
 
     fn begin_missing(&self, current: &CurrentNode, introduction: &Introduction) {
@@ -202,7 +201,6 @@ impl LinkState {
 
     fn rise(&mut self, peer: Option<&Member>) {
         self.up = true;
-        self.tried = true;
         self.features = peer.map_or(0, |peer| peer.features & FEATURES);
     }
 
@@ -216,13 +214,13 @@ impl LinkState {
 
     /// Whether the peer should have answered something by now.
     fn is_silent(&self) -> bool {
-        let late = |since: Instant| since.elapsed() > SILENCE;
+        let late = |since: Instant| since.elapsed() > LINK_SILENCE_TIMEOUT;
         self.silent_since.is_some_and(late)
             && self.busy_until.is_none_or(|until| until < Instant::now())
     }
 
     /// Notes that a request was answered, and returns its waiter if there still is one.
-    fn hear(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
+    fn take_waiter(&mut self, id: u64) -> Option<oneshot::Sender<Answer>> {
         let waiting = self.waiting.remove(&id);
         self.silent_since = (!self.waiting.is_empty()).then(Instant::now);
         waiting
@@ -232,7 +230,6 @@ impl LinkState {
     /// run them.
     fn fall(&mut self) {
         self.up = false;
-        self.tried = true;
         self.out = Outbox::default();
         self.silent_since = None;
         for (id, sender) in self.waiting.drain() {
@@ -396,7 +393,7 @@ impl Link {
         };
         let watch = async {
             loop {
-                sleep(SILENCE / 8).await;
+                sleep(LINK_SILENCE_TIMEOUT / 8).await;
                 if self.state.lock().is_silent() {
                     return Err(ErrorKind::TimedOut.into());
                 }
@@ -411,7 +408,7 @@ impl Link {
         };
         let stream = reading.unsplit(writing);
         match &ended {
-            Ok(_) => drop(tokio::spawn(self.clone().hear_out(
+            Ok(_) => drop(tokio::spawn(self.clone().drain_responses(
                 stream,
                 input,
                 self.state.lock().last_taken,
@@ -434,12 +431,12 @@ impl Link {
     async fn last_is_answered(&self) {
         let last = self.state.lock().last_taken;
         while self.state.lock().waiting.contains_key(&last) {
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Takes the answers that still come on a former connection, which carried the requests up to `last`.
-    async fn hear_out(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
+    async fn drain_responses(self: Arc<Self>, mut stream: Stream, mut input: BytesMut, last: u64) {
         let _ = timeout(SWITCH.1, self.read(&mut stream, &mut input)).await;
         self.state.lock().waiting.retain(|id, _| *id > last);
     }
@@ -459,7 +456,7 @@ impl Link {
             metrics::PEER_INPUT_BYTES.add(read as u64);
             while let Some(frame) = take_frame(input).map_err(invalid)? {
                 let response = Response::read(frame.body).map_err(invalid)?;
-                if let Some(sender) = self.state.lock().hear(frame.id) {
+                if let Some(sender) = self.state.lock().take_waiter(frame.id) {
                     let _ = sender.send(Ok(response));
                 }
             }
@@ -489,12 +486,14 @@ impl Link {
         node.gossip.met(id);
         self.state.lock().rise(membership.members.get(&id));
         tokio::spawn(node.gossip.clone().ping(id));
+        self.tried.send_replace(true);
     }
 
     /// No link could be made: the peer is away.
     fn give_up(&self, node: &Node, id: NodeId) {
         self.state.lock().fall();
         node.gossip.lost(id);
+        self.tried.send_replace(true);
     }
 }
 
@@ -509,7 +508,7 @@ struct Target<'a> {
 impl Target<'_> {
     /// Connects to the member. If another one answers, the two only learn where the other is.
     async fn connect(&self) -> std::io::Result<Trusted> {
-        let dialled = timeout(CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await;
+        let dialled = timeout(LINK_CONNECT_TIMEOUT, dial(self.addr, &self.greeting)).await;
         let dialled = dialled.unwrap_or_else(|late| Err(late.into()));
         self.greeting.record(self.id, dialled.as_ref().err());
         let welcome = dialled?;
@@ -523,7 +522,7 @@ impl Target<'_> {
     /// Resolves with a connection that is nearer to what the settings want than the `present` one.
     async fn connect_better(&self, policy: &LinkPolicy, present: &Protection) -> Trusted {
         loop {
-            sleep(protection::LOOK).await;
+            sleep(protection::CHECK_INTERVAL).await;
             if !policy.prefers(present)
                 && let Ok((stream, protection)) = self.connect().await
                 && protection != *present

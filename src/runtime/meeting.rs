@@ -14,6 +14,7 @@ use super::founding::{Claims, ClusterClaim};
 use super::links::invalid;
 use super::protection::{LinkPolicy, Protection};
 use crate::base::id::{ClusterId, NodeId};
+use crate::base::timeouts::server::{DESCRIBE_TIMEOUT, OPTIONAL_TLS_TIMEOUT};
 use crate::cluster::{Member, Membership};
 use crate::commands::acl::UserRecord;
 use crate::config::Requirement;
@@ -28,15 +29,11 @@ use crate::server::Server;
 use crate::server::readiness::LinkFailures;
 use crate::tls::Stream;
 
-/// How long a node of 0.2.0 may take to describe itself.
-const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long TLS is tried where it is optional. A node of 0.1.0 never answers it, and can be refused only in plain text.
-const TLS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest handshake step that is read, in bytes: memberships of a thousand nodes fit.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
 /// How long the other side may take to say that it is no node.
-pub const LOOK_TIMEOUT: Duration = Duration::from_millis(500);
+pub const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of error by which a dialler learns that it is no member any more.
 pub const DISMISSED: ErrorKind = ErrorKind::AlreadyExists;
@@ -73,16 +70,16 @@ pub struct Introduction {
 impl Introduction {
     /// The introduction of this server's node.
     pub fn of(server: &Server) -> Introduction {
-        let config = server.settings.config();
+        let config = server.settings().config();
         Introduction {
             cluster_name: config.cluster_name.clone(),
             name: config.node_name.clone(),
             policy: LinkPolicy {
-                settings: server.settings.clone(),
-                tls: server.tls.clone(),
+                settings: server.settings().clone(),
+                tls: server.tls().clone(),
             },
             claims: Claims::default(),
-            failures: server.link_failures.clone(),
+            failures: server.link_failures().clone(),
         }
     }
 
@@ -163,7 +160,7 @@ async fn ask_for_id(stream: &mut Stream) -> std::io::Result<Option<NodeId>> {
     put_frame(&mut out, 0, |out| Request::Describe.put(0, out));
     stream.write_all(&out).await?;
     stream.flush().await?;
-    let answer = hear(stream, &mut BytesMut::new()).await?;
+    let answer = receive_frame(stream, &mut BytesMut::new()).await?;
     Ok(match Response::read(answer).map_err(invalid)? {
         Response::Reply { reply, .. } => sender_of_description(&reply),
         _ => None,
@@ -210,7 +207,7 @@ pub async fn dial(addr: &str, greeting: &Greeting) -> std::io::Result<Welcome> {
             .await
             .map_err(explain_tls);
     }
-    let Ok(Ok(stream)) = timeout(TLS_TIMEOUT, handshake).await else {
+    let Ok(Ok(stream)) = timeout(OPTIONAL_TLS_TIMEOUT, handshake).await else {
         return plain().await;
     };
     match greet(stream, greeting).await {
@@ -242,7 +239,7 @@ pub async fn refuse_encryption(socket: TcpStream) {
     refuse(&mut stream, Objection::Encryption).await;
     let _ = stream.shutdown().await;
     let _ = timeout(
-        LOOK_TIMEOUT,
+        IDENTIFY_TIMEOUT,
         tokio::io::copy(&mut stream, &mut tokio::io::sink()),
     )
     .await;
@@ -437,7 +434,7 @@ async fn receive_hello(
     stream: &mut Stream,
     input: &mut BytesMut,
 ) -> std::io::Result<(Hello, Bytes)> {
-    let said = hear(stream, input).await?;
+    let said = receive_frame(stream, input).await?;
     match HandshakeStep::read(said.clone()).map_err(invalid)? {
         HandshakeStep::Hello(hello) => Ok((hello, said)),
         _ => Err(refusal("an unexpected step")),
@@ -476,11 +473,11 @@ async fn send(stream: &mut Stream, step: &HandshakeStep) -> std::io::Result<Byte
 }
 
 async fn receive(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<HandshakeStep> {
-    HandshakeStep::read(hear(stream, input).await?).map_err(invalid)
+    HandshakeStep::read(receive_frame(stream, input).await?).map_err(invalid)
 }
 
 /// The bytes of the next step.
-async fn hear(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Bytes> {
+async fn receive_frame(stream: &mut Stream, input: &mut BytesMut) -> std::io::Result<Bytes> {
     loop {
         if let Some(frame) = take_frame(input).map_err(invalid)? {
             return Ok(frame.body);

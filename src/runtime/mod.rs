@@ -54,6 +54,9 @@ use self::sockets::Listeners;
 use self::supervisor::Supervisor;
 use self::vacant::vacant_node;
 use crate::base::id::{ActorId, ClusterId, NodeId};
+use crate::base::timeouts::server::{
+    BE_CLAIMED_TIMEOUT, BE_KNOWN_TIMEOUT, COMMITTER_STOP_TIMEOUT, LISTENER_CLOSE_TIMEOUT,
+};
 use crate::causality::context::{ContextKey, Sealer};
 use crate::cluster::{FEATURES, Layouts, Member, MemberState, Membership};
 use crate::config::{Config, Fsync, Settings};
@@ -61,7 +64,7 @@ use crate::model::TextSizes;
 use crate::node::{CurrentNode, MEMBERSHIP_KEY, Node, NodeOptions};
 use crate::replica::{self, Options, Replica};
 use crate::ring::Partitions;
-use crate::server::memory_shares::MemoryShares;
+use crate::server::memory_watch::memory_shares;
 use crate::server::rename::Renames;
 use crate::server::{self, Server};
 use crate::storage::format::BACKUPS;
@@ -75,16 +78,7 @@ const NODE_ID_KEY: &[u8] = b"id";
 /// Threads for work that blocks (scans, pages of a sync, clean-ups); what is more waits for its turn.
 const BLOCKING_THREADS: usize = 32;
 
-/// How long a node that starts waits for others to notice it, and how often it looks.
-const BE_KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(5);
-
-/// How long a node that has founded a cluster of several machines waits for members of another one that take it for one of
-/// theirs: they look for it once a second.
-const BE_CLAIMED_TIMEOUT: Duration = Duration::from_millis(1500);
-
-/// How long the threads of a store that has failed may take to leave it, at the end.
-const HANG_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Why a node did not start, or stopped without being told to: one line for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -158,14 +152,14 @@ fn attempt(
     // Whatever still runs on these threads has nothing left to say.
     if healing::is_start_repeated(&config) {
         // The next attempt needs the ports.
-        runtime.shutdown_timeout(HANG_TIMEOUT);
+        runtime.shutdown_timeout(COMMITTER_STOP_TIMEOUT);
     } else {
         runtime.shutdown_background();
     }
     match ended {
         Ok(()) => Ok(()),
         Err(Halt::Failed(error)) => Err(error),
-        Err(Halt::BeginAnew(join)) => Err(founding::begin_anew(&config, join)),
+        Err(Halt::Restart(join)) => Err(founding::restart(&config, join)),
     }
 }
 
@@ -211,18 +205,18 @@ async fn serve(
     let _socket_file = listeners.bind_unix(&config)?;
     let _pid_file = config.pid_file.as_deref().and_then(PidFile::write);
     let supervisor = Supervisor::find(config.supervised);
-    let links = Arc::new(Links::new(MemoryShares::of(&config).part(16)));
+    let links = Arc::new(Links::new(memory_shares(&config).peer_link));
     let env = Arc::new(TokioEnv::new(links.clone()));
     let current = CurrentNode::new(vacant_node(&config, env.clone())?);
     let server = Server::new(current.clone(), settings.clone(), stop.clone(), renames);
     server
-        .tls
+        .tls()
         .configure(&config.tls)
         .map_err(|why| StartError(format!("Failed to configure TLS: {why}")))?;
-    tokio::spawn(server.tls.clone().watch_files());
+    tokio::spawn(server.tls().clone().watch_files());
     server.keep_closed();
     listeners.serve(&server);
-    tokio::spawn(server.clone().watch_logins());
+    tokio::spawn(server.logins().clone().watch_logins());
     let store = open_store(&config)?;
     let introduction = Introduction::of(&server);
     let me = Whoami::take_up(&*store, &config)?;
@@ -235,13 +229,14 @@ async fn serve(
     let Joined {
         membership,
         me,
-        last_life,
+        last_incarnation,
         returning,
         founded,
         load,
     } = joined;
     server
-        .read_shared_state(&*store)
+        .shared()
+        .read(&*store)
         .map_err(|error| unreadable(&config, &error))?;
     let replica = Arc::new(open_replica(
         &config,
@@ -249,14 +244,14 @@ async fn serve(
         &membership,
         returning,
     )?);
-    let life = OpenStore {
+    let open = OpenStore {
         committing: start_committing(replica.committer())?,
         store,
     };
     let node = Node::new(env.clone(), replica, membership, me, node_options(&config));
-    node.members.remembers(last_life);
+    node.members.remembers(last_incarnation);
     node.members.keep_membership();
-    server.go_over_to(node.clone());
+    server.switch_to(node.clone());
     node.start();
     if let Some(load) = &load {
         tokio::select! {
@@ -268,14 +263,14 @@ async fn serve(
     listeners.serve_peers(&current, &links, &introduction);
     tokio::select! {
         biased;
-        () = stop.notified() => return Ok(end(&node, life)?),
-        why = node.members.dismissed() => return Ok(end_dismissed(&node, life, why)?),
+        () = stop.notified() => return Ok(end(&node, open)?),
+        why = node.members.dismissed() => return Ok(end_dismissed(&node, open, why)?),
         claim = introduction.claimed(&current) => return Err(match load {
             // All its keys are from the file, which stays.
-            Some(_) => end(&node, life).map(|()| founding::give_way(&config, claim))?,
-            None => end_claimed(&node, life, &config, claim)?,
+            Some(_) => end(&node, open).map(|()| founding::give_way(&config, claim))?,
+            None => end_claimed(&node, open, &config, claim)?,
         }),
-        () = look_around(&current, &links, &introduction, founded) => {}
+        () = discover_peers(&current, &links, &introduction, founded) => {}
     }
     tokio::spawn(discovery::keep_searching(
         seeds,
@@ -284,20 +279,14 @@ async fn serve(
     ));
     tokio::spawn(links.clone().keep(current.clone(), introduction.clone()));
     server
-        .take_up_shared_state(&*life.store)
+        .shared()
+        .take_up(&*open.store)
         .await
         .map_err(|error| unreadable(&config, &error))?;
     server.open();
-    tokio::spawn(server.clone().keep_shared_state_equal());
-    tokio::spawn(server.clone().sample_loop());
-    tokio::spawn(server.clone().watch_memory());
-    tokio::spawn(server.clone().watch_slots());
-    tokio::spawn(server.clone().watch_master());
+    server.spawn_background_tasks();
     tokio::spawn(schedule::run(server.clone()));
     tokio::spawn(healing::run(server.clone()));
-    if let Some(collector) = config.trace_collector.clone() {
-        tokio::spawn(server.clone().export_spans(collector));
-    }
     tracing::info!("Ready to accept connections");
     if let Some(port) = config.port {
         tracing::info!("try: redis-cli -p {port} ping");
@@ -305,13 +294,13 @@ async fn serve(
     supervisor.ready();
     drop(node);
     guard::begin(current.clone(), settings.clone()).map_err(StartError::because)?;
-    let mut keeper = Keeper::new(server.clone(), env, links, life);
+    let mut keeper = Keeper::new(server.clone(), env, links, open);
     let ended = tokio::select! {
         biased;
         () = stop.notified() => None,
         ended = keeper.run() => Some(ended),
         claim = introduction.claimed(&current) => {
-            return Err(end_claimed(&current.get(), keeper.into_life(), &config, claim)?);
+            return Err(end_claimed(&current.get(), keeper.into_store(), &config, claim)?);
         }
     };
     supervisor.stopping();
@@ -320,20 +309,20 @@ async fn serve(
             biased;
             // Told twice, it does not wait for clients to leave.
             () = stop.notified() => {}
-            () = server.hand_over() => {}
+            () = server.handover().hand_over() => {}
         }
     }
     let node = current.get();
     match ended {
-        None => end(&node, keeper.into_life())?,
-        Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_life(), why)?,
+        None => end(&node, keeper.into_store())?,
+        Some(Ended::Dismissed(why)) => end_dismissed(&node, keeper.into_store(), why)?,
         Some(Ended::Lost(error)) => return Err(error.into()),
     }
     // A client that sees its connection end may start the next node. The threads that run timers may be stuck in a script.
     tokio::select! {
         biased;
         () = listeners.close() => {}
-        _ = tokio::task::spawn_blocking(|| std::thread::sleep(Duration::from_millis(500))) => {}
+        _ = tokio::task::spawn_blocking(|| std::thread::sleep(LISTENER_CLOSE_TIMEOUT)) => {}
     }
     Ok(())
 }
@@ -341,7 +330,7 @@ async fn serve(
 /// Learns which members are live and ready before a client is served: a node that knows nobody yet
 /// would take the others for dead and itself for every key's coordinator. And lets those who are
 /// there learn of this node.
-async fn look_around(
+async fn discover_peers(
     current: &CurrentNode,
     links: &Links,
     introduction: &Introduction,
@@ -355,7 +344,7 @@ async fn look_around(
     if node.sees_nobody() && discovery::search(introduction, &node).await {
         let met = async {
             while node.sees_nobody() {
-                sleep(LOOK).await;
+                sleep(CHECK_INTERVAL).await;
             }
         };
         let _ = timeout(BE_KNOWN_TIMEOUT, met).await;
@@ -363,7 +352,7 @@ async fn look_around(
     node.gossip.ping_all().await;
     let known = async {
         while !node.liveness.is_known_to_all() {
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     };
     // A peer that cannot reach this node will not be waited for.
@@ -371,7 +360,7 @@ async fn look_around(
 }
 
 /// Everything is on the disk, and the mark says so, when this returns.
-fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
+fn end(node: &Node, open: OpenStore) -> Result<(), StartError> {
     let replica = node.replica();
     tracing::info!("User requested shutdown...");
     node.stop();
@@ -379,16 +368,16 @@ fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
         tracing::warn!("clocks were not written: {fault}");
     }
     replica.committer().stop();
-    let until = Instant::now() + HANG_TIMEOUT;
-    while replica.committer().has_failed() && !life.committing.iter().all(JoinHandle::is_finished) {
+    let until = Instant::now() + COMMITTER_STOP_TIMEOUT;
+    while replica.committer().has_failed() && !open.committing.iter().all(JoinHandle::is_finished) {
         if Instant::now() > until {
             return Err(StartError(
                 "not stopped in order: a write to the disk does not return".to_owned(),
             ));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(CHECK_INTERVAL);
     }
-    life.committing.into_iter().for_each(|thread| {
+    open.committing.into_iter().for_each(|thread| {
         let _ = thread.join();
     });
     match replica.retire() {
@@ -400,8 +389,8 @@ fn end(node: &Node, life: OpenStore) -> Result<(), StartError> {
 
 /// Stops a node that is no member any more, and must not start again as one. One that was told to
 /// leave did as it was told.
-fn end_dismissed(node: &Node, life: OpenStore, why: String) -> Result<(), StartError> {
-    end(node, life)?;
+fn end_dismissed(node: &Node, open: OpenStore, why: String) -> Result<(), StartError> {
+    end(node, open)?;
     if node.members.has_left() {
         tracing::info!("{why}");
         return Ok(());
@@ -437,7 +426,7 @@ fn watch_for_the_end(config: &Config, stop: &Arc<Notify>) -> Result<(), StartErr
 }
 
 fn open_store(config: &Config) -> Result<Arc<ClosableStore>, StartError> {
-    let shares = MemoryShares::of(config);
+    let shares = memory_shares(config);
     let options = DiskOptions {
         cache_bytes: shares.blocks,
         segment_bytes: shares.segment,
@@ -484,7 +473,7 @@ fn replica_over(
     let options = Options {
         databases: databases(config),
         partitions: membership.partitions,
-        cache_bytes: MemoryShares::of(config).rows,
+        cache_bytes: memory_shares(config).rows,
         sealer: Sealer {
             cluster: membership.cluster,
             key: ContextKey::derive(&membership.key),
@@ -593,7 +582,7 @@ struct Joined {
     membership: Membership,
     me: NodeId,
     /// The incarnation of the life before, as far as this node's disk knows; 0 if there was none.
-    last_life: u64,
+    last_incarnation: u64,
     /// The cluster knew this node, or one in whose place it comes, and its directory is empty.
     returning: bool,
     /// This node has made the cluster just now, and others may be reached from here.
@@ -622,7 +611,7 @@ async fn members(
             check_alone(store, config, introduction, &membership, &me, &seeds.others).await?;
         }
         let id = me.id;
-        let last_life = membership
+        let last_incarnation = membership
             .members
             .get(&id)
             .map_or(0, |former| former.incarnation);
@@ -630,7 +619,7 @@ async fn members(
         return Ok(Joined {
             membership,
             me: id,
-            last_life,
+            last_incarnation,
             returning: false,
             founded: false,
             load: None,
@@ -660,7 +649,7 @@ async fn members(
         return Ok(Joined {
             membership,
             me: id,
-            last_life: u64::MAX,
+            last_incarnation: u64::MAX,
             returning: former.is_some(),
             founded: false,
             load: None,
@@ -691,7 +680,7 @@ async fn members(
     Ok(Joined {
         membership,
         me: id,
-        last_life: 0,
+        last_incarnation: 0,
         returning: false,
         founded,
         load,
@@ -719,7 +708,7 @@ async fn check_alone(
         .is_empty()
     {
         let join = Some(claim.at).filter(|at| !seeds.contains(at));
-        return Err(Halt::BeginAnew(join));
+        return Err(Halt::Restart(join));
     }
     Err(Halt::Failed(founding::two_truths(config, &claim, "data")))
 }

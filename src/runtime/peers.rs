@@ -19,15 +19,15 @@ use super::links::{Links, invalid};
 use super::meeting::{Introduction, accept, accept_without_cluster, refuse_encryption, tune};
 use super::outbox::Outbox;
 use super::protection::LinkPolicy;
-use crate::base::headroom::HEADROOM;
 use crate::base::id::NodeId;
+use crate::base::timeouts::server::{ACCEPT_BACKOFF, HANDSHAKE_TIMEOUT};
+use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::peer::frame::take_frame;
 use crate::peer::{Request, Response};
 use crate::tls::{Party, Refused, Stream};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Strangers that may introduce themselves at once; others wait in the listener's queue.
 const MAX_HANDSHAKES: usize = 64;
 /// Most bytes of answers that may wait for one peer: one that does not read is asked no further.
@@ -90,7 +90,7 @@ pub async fn accept_peers(
             }
             Err(error) => {
                 tracing::warn!("a peer could not be accepted: {error}");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -114,7 +114,7 @@ pub async fn answer_without_cluster(
             if let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, answer).await {
                 tracing::debug!(%error, "a peer's connection ended");
                 // A listener that keeps failing must not keep the thread busy.
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         });
     answers.await;

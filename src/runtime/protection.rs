@@ -9,14 +9,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use crate::base::timeouts::server::OUTDATED_LINK_GRACE;
 use crate::config::{Requirement, Secret, Settings};
 use crate::peer::handshake::LinkSecret;
 use crate::tls::Tls;
 
 /// How often a link is compared with the settings.
-pub const LOOK: Duration = Duration::from_millis(500);
-/// How long a connection is served after it has ceased to count.
-const GRACE: Duration = Duration::from_secs(5);
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a link was made with.
 #[derive(Clone, PartialEq)]
@@ -74,12 +73,12 @@ impl LinkPolicy {
                 && self.secrets().contains(&link.secret)
         };
         let mut overdue = Duration::ZERO;
-        while overdue < GRACE {
-            sleep(LOOK).await;
+        while overdue < OUTDATED_LINK_GRACE {
+            sleep(CHECK_INTERVAL).await;
             overdue = if counts() {
                 Duration::ZERO
             } else {
-                overdue + LOOK
+                overdue + CHECK_INTERVAL
             };
         }
         io::Error::new(

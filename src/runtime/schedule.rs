@@ -24,7 +24,7 @@ pub(super) async fn run(server: Arc<Server>) {
         sleep(TICK).await;
         let now = wall_ms() / 1000;
         let Some(due) = server
-            .settings
+            .settings()
             .config()
             .backup
             .schedule

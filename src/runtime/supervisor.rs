@@ -65,15 +65,15 @@ impl Supervisor {
             // It may have waited long enough.
             let _ = writeln!(io::stderr(), "{READY}");
         }
-        self.tell("READY=1\nSTATUS=Ready to accept connections\n");
+        self.notify("READY=1\nSTATUS=Ready to accept connections\n");
     }
 
     /// Reports that the node is stopping.
     pub fn stopping(&self) {
-        self.tell("STOPPING=1\nSTATUS=Stopping\n");
+        self.notify("STOPPING=1\nSTATUS=Stopping\n");
     }
 
-    fn tell(&self, state: &str) {
+    fn notify(&self, state: &str) {
         if let Supervisor::Systemd(address) = self
             && let Err(error) = send(address, state)
         {
@@ -114,7 +114,7 @@ fn abstract_address(_: &[u8]) -> io::Result<SocketAddr> {
 mod tests {
     use super::*;
 
-    fn heard(socket: &UnixDatagram) -> String {
+    fn received(socket: &UnixDatagram) -> String {
         let mut buffer = [0; 100];
         let length = socket.recv(&mut buffer).unwrap();
         String::from_utf8(buffer[..length].to_vec()).unwrap()
@@ -129,8 +129,8 @@ mod tests {
             let supervisor = Supervisor::of(supervised, Some(path.as_os_str()));
             supervisor.ready();
             supervisor.stopping();
-            assert!(heard(&socket).starts_with("READY=1\n"));
-            assert!(heard(&socket).starts_with("STOPPING=1\n"));
+            assert!(received(&socket).starts_with("READY=1\n"));
+            assert!(received(&socket).starts_with("STOPPING=1\n"));
         }
     }
 
@@ -140,7 +140,7 @@ mod tests {
         let name = format!("redynamo-test-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&abstract_address(name.as_bytes()).unwrap()).unwrap();
         Supervisor::of(Supervised::Systemd, Some(OsStr::new(&format!("@{name}")))).ready();
-        assert!(heard(&socket).starts_with("READY=1\n"));
+        assert!(received(&socket).starts_with("READY=1\n"));
     }
 
     #[test]

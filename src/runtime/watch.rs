@@ -11,31 +11,31 @@ use crate::replica::Intake;
 use crate::storage::StoreUsage;
 
 /// The most that one look may add to a standstill: a process that was stopped for a minute has not hung for a minute.
-const LONGEST_LOOK: Duration = Duration::from_secs(1);
+const MAX_CHECK_GAP: Duration = Duration::from_secs(1);
 
 /// Watches a number that should follow another.
 #[derive(Debug, Default)]
 pub struct Watchdog {
     reached: u64,
-    looked: Option<Duration>,
+    checked: Option<Duration>,
     still: Duration,
 }
 
 impl Watchdog {
     /// Returns how long work has been pending (`goal` ahead of `reached`) without progress. `now`
     /// comes from any monotonic clock.
-    pub fn look(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
+    pub fn check(&mut self, now: Duration, goal: u64, reached: u64) -> Duration {
         let since = self
-            .looked
+            .checked
             .map_or(Duration::ZERO, |last| now.saturating_sub(last))
-            .min(LONGEST_LOOK);
+            .min(MAX_CHECK_GAP);
         let moved = reached != self.reached || goal <= reached;
         self.still = if moved {
             Duration::ZERO
         } else {
             self.still + since
         };
-        (self.reached, self.looked) = (reached, Some(now));
+        (self.reached, self.checked) = (reached, Some(now));
         self.still
     }
 }
@@ -168,37 +168,37 @@ mod tests {
     fn a_standstill_is_counted_while_there_is_something_to_do_and_nothing_is_done() {
         let mut dog = Watchdog::default();
         assert_eq!(
-            dog.look(ms(0), 5, 3),
+            dog.check(ms(0), 5, 3),
             ms(0),
             "it may have come this far just now"
         );
-        assert_eq!(dog.look(ms(200), 5, 3), ms(200));
+        assert_eq!(dog.check(ms(200), 5, 3), ms(200));
         assert_eq!(
-            dog.look(ms(400), 9, 3),
+            dog.check(ms(400), 9, 3),
             ms(400),
             "more to do is no progress"
         );
         assert_eq!(
-            dog.look(ms(600), 9, 4),
+            dog.check(ms(600), 9, 4),
             ms(0),
             "a little progress is enough"
         );
-        assert_eq!(dog.look(ms(800), 9, 4), ms(200));
-        assert_eq!(dog.look(ms(1_000), 9, 9), ms(0));
+        assert_eq!(dog.check(ms(800), 9, 4), ms(200));
+        assert_eq!(dog.check(ms(1_000), 9, 9), ms(0));
         assert_eq!(
-            dog.look(ms(9_000), 9, 9),
+            dog.check(ms(9_000), 9, 9),
             ms(0),
             "nothing to do is no standstill"
         );
-        assert_eq!(dog.look(ms(9_100), 10, 9), ms(100));
+        assert_eq!(dog.check(ms(9_100), 10, 9), ms(100));
     }
 
     #[test]
     fn a_process_that_was_stopped_has_not_hung_for_so_long() {
         let mut dog = Watchdog::default();
-        dog.look(ms(0), 5, 3);
-        assert_eq!(dog.look(ms(600_000), 5, 3), LONGEST_LOOK);
-        assert_eq!(dog.look(ms(600_100), 5, 5), ms(0));
+        dog.check(ms(0), 5, 3);
+        assert_eq!(dog.check(ms(600_000), 5, 3), MAX_CHECK_GAP);
+        assert_eq!(dog.check(ms(600_100), 5, 5), ms(0));
     }
 
     const MIB: u64 = 1 << 20;

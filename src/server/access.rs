@@ -5,15 +5,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::Server;
-use super::host::client_facts;
-use crate::base::id::Db;
-use crate::base::id::NodeId;
+use crate::base::id::{Db, NodeId};
 use crate::commands::acl::{CallSite, Denial, DenialReason, UserRecord, Users};
-use crate::commands::core::facts::ClientFacts;
-use crate::commands::core::host::Host;
-use crate::commands::core::session::Subscription;
 use crate::commands::{Call, CommandError, Session};
-use crate::metrics;
 use crate::peer::{Response, ServerRequest};
 use crate::replication::access::Access;
 use crate::storage::{StoreError, Ticket};
@@ -49,92 +43,38 @@ impl Server {
         if session.early.is_some() {
             self.confirm_early_login(session);
         }
-        if session.is_behind(&self.users) {
-            session.catch_up(&self.users);
-            session.closing |= self.hears_too_much(session);
+        if session.is_behind(self.accounts.users()) {
+            session.catch_up(self.accounts.users());
+            session.closing |= self.accounts.has_forbidden_subscription(session);
         }
     }
 
-    fn hears_too_much(&self, session: &Session) -> bool {
-        let Some(user) = session.restricted().filter(|_| session.subscribed.any()) else {
-            return false;
-        };
-        [
-            Subscription::Channel,
-            Subscription::Pattern,
-            Subscription::Shard,
-        ]
-        .into_iter()
-        .any(|kind| {
-            let names = self.pubsub.subscriptions(session.id, kind);
-            names
-                .iter()
-                .any(|name| !user.has_channel(name, kind == Subscription::Pattern))
-        })
-    }
-
-    /// Ends the connections that a change of users leaves no right to stay, but that of the client that made it, which
-    /// gets its reply first.
-    pub(super) fn enforce(&self, but: Option<u64>) {
-        self.users_changed.send_replace(());
-        for client in self.clients.all() {
-            let mut session = Session {
-                closing: false,
-                ..client.state.lock().session.clone()
-            };
-            session.catch_up(&self.users);
-            if Some(session.id) != but && (session.closing || self.hears_too_much(&session)) {
-                client.kill.notify_one();
+    /// Resolves when the session's user has lost the right to a call.
+    pub(super) async fn revoked(&self, session: &mut Session, call: &Call<'_>, db: Db) -> Denial {
+        let mut changes = self.accounts.changes();
+        loop {
+            self.refresh(session);
+            if let Err(denial) = session.may(call, db) {
+                return denial;
             }
+            // The sender lives as long as the server.
+            let _ = changes.changed().await;
         }
-    }
-
-    /// Counts a refusal and adds it to `ACL LOG`. `user` is not the session's where a login failed.
-    pub(super) fn log_denial(
-        &self,
-        session: &Session,
-        user: &[u8],
-        command: &str,
-        denial: &Denial,
-        context: CallSite,
-    ) {
-        metrics::ACCESS_DENIED.increment(denial.reason.word());
-        // The client of a script may be another node's.
-        let known = self
-            .clients
-            .get(session.id)
-            .map(|client| client_facts(&client));
-        let known = known
-            .filter(|known| known.session.addr == session.addr)
-            .unwrap_or_else(|| ClientFacts::of(session));
-        let client = ClientFacts {
-            session: session.clone(),
-            last_command: command.to_owned(),
-            ..known
-        };
-        self.denials.add(
-            denial,
-            context,
-            user,
-            &client,
-            self.now_ms(),
-            self.settings.config().acl_log_max_len,
-        );
     }
 }
 
 impl Access for Server {
     fn all_users(&self) -> &Users {
-        &self.users
+        self.accounts.users()
     }
 
     fn learn_users(&self, records: &[UserRecord]) -> Result<Option<Ticket>, StoreError> {
-        self.merge_users(records)
+        self.accounts.merge_users(records)
     }
 
     fn publish_users(&self) -> BoxFuture<'_, Result<(), StoreError>> {
-        self.enforce(None);
-        Box::pin(self.spread_users())
+        self.accounts.enforce(None);
+        Box::pin(self.accounts.spread_users())
     }
 
     fn answer_peer(
@@ -142,13 +82,14 @@ impl Access for Server {
         from: NodeId,
         request: ServerRequest,
     ) -> BoxFuture<'static, Response> {
-        self.answer_server(from, request)
+        self.shared.clone().answer(from, request)
     }
 
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String {
         // To Redis those are errors of the command.
         if denial.reason != DenialReason::UnnamedKeys {
-            self.log_denial(session, &session.user, command, denial, context);
+            self.accounts
+                .log_denial(session, &session.user, command, denial, context);
         }
         denial.error(&session.user, context)
     }

@@ -3,7 +3,6 @@
 //! changes anything.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -13,11 +12,10 @@ use tokio::time::{sleep, timeout};
 use super::Server;
 use super::http::{HttpRequest, MAX_HEAD, Parsed, Status, parse, response};
 use super::readiness::Unready;
+use crate::base::timeouts::server::{ACCEPT_BACKOFF, ADMIN_REQUEST_TIMEOUT};
 use crate::env::blocking;
 use crate::tls::Party;
 
-/// How long an exchange may take.
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// How many may go on at once; others wait in the listener's queue.
 const AT_ONCE: usize = 64;
 /// What is still read of a request that was answered before its end, so that the answer is not lost with it.
@@ -32,7 +30,7 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
                 let server = server.clone();
                 tokio::spawn(async move {
                     // A client that is too slow, or whose socket fails, is dropped.
-                    let _ = timeout(TIMEOUT, async {
+                    let _ = timeout(ADMIN_REQUEST_TIMEOUT, async {
                         let tls = server.settings.config().tls.admin_port;
                         exchange(
                             server.accept_or_log(stream, Party::Admin, tls).await?,
@@ -47,7 +45,7 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
             }
             Err(error) => {
                 tracing::warn!("a connection to the admin port could not be accepted: {error}");
-                sleep(Duration::from_millis(100)).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }

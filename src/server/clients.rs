@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::Duration;
 
 use dashmap::DashMap;
 use parking_lot::Mutex;
@@ -11,18 +10,14 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::follow::FollowerProgress;
-use super::memory_shares::most_clients;
 use super::tracking::Mailbox;
-use crate::base::budget::Budget;
-use crate::base::headroom::HEADROOM;
+use crate::base::timeouts::server::{BUFFER_IDLE_TIMEOUT, CROWDED_BATCH_HOLD, LARGE_BATCH_HOLD};
 use crate::commands::{Session, Spec};
 use crate::config::{Config, OutputLimit};
-use crate::replication::turnstile::Turnstile;
+use crate::memory::{Budget, HEADROOM, STEP, Turnstile, max_clients};
 
 /// Bytes of `maxmemory` for each client from which on they are a crowd: eight times the buffers that a busy one keeps.
 const CROWDED_BYTES: usize = 512 << 10;
-/// A connection without requests for this long frees its buffers.
-const IDLE: Duration = Duration::from_secs(1);
 /// So many are let in although no memory is free: an operator has to get through.
 const ALWAYS_ADMITTED: usize = 128;
 
@@ -33,11 +28,11 @@ pub struct Clients {
     count: AtomicUsize,
     last: AtomicU64,
     /// Under `maxmemory`, batches with many bytes pass here.
-    pub large_batches: Turnstile,
+    large_batches: Turnstile,
     /// In a crowd, all other batches pass here.
-    pub crowd: Turnstile,
+    crowd: Turnstile,
     /// Counts the requests that wait, and the replies that are unread, of the connections that have many.
-    pub buffers: Arc<Budget>,
+    buffers: Arc<Budget>,
 }
 
 /// A connection as others see it.
@@ -108,14 +103,27 @@ impl Default for Clients {
             entries: DashMap::default(),
             count: AtomicUsize::new(0),
             last: AtomicU64::new(0),
-            large_batches: Turnstile::new(Duration::from_millis(500)),
-            crowd: Turnstile::new(Duration::from_millis(50)),
+            large_batches: Turnstile::new(LARGE_BATCH_HOLD),
+            crowd: Turnstile::new(CROWDED_BATCH_HOLD),
             buffers: Arc::default(),
         }
     }
 }
 
 impl Clients {
+    pub fn buffers(&self) -> &Arc<Budget> {
+        &self.buffers
+    }
+
+    /// Runs a batch of this size once few other batches of its kind are running.
+    pub async fn throttle<T>(&self, bytes: usize, batch: impl Future<Output = T>) -> T {
+        if bytes >= STEP {
+            self.large_batches.pass_bytes(bytes, batch).await
+        } else {
+            self.crowd.pass(batch).await
+        }
+    }
+
     /// Whether there are more than can keep their usual buffers under `maxmemory`.
     #[inline]
     pub fn is_crowded(&self) -> bool {
@@ -130,7 +138,7 @@ impl Clients {
 
     /// How many may be connected now. While no memory is free, that is no more than there are.
     pub fn limit(&self, config: &Config) -> usize {
-        let most = most_clients(config);
+        let most = max_clients(config.maxmemory, config.maxclients);
         if HEADROOM.is_exhausted() {
             most.min(self.len().max(ALWAYS_ADMITTED))
         } else {
@@ -142,7 +150,7 @@ impl Clients {
     pub fn wake_idle(&self) {
         for client in &self.entries {
             if !client.is_idle.load(Ordering::Relaxed)
-                && client.state.lock().active.elapsed() >= IDLE
+                && client.state.lock().active.elapsed() >= BUFFER_IDLE_TIMEOUT
             {
                 client.is_idle.store(true, Ordering::Relaxed);
                 if let Some(task) = client.task.get() {
@@ -190,6 +198,13 @@ impl Clients {
     pub fn remove(&self, id: u64) {
         if self.entries.remove(&id).is_some() {
             self.count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Closes the connections with these ids.
+    pub fn kill(&self, ids: &[u64]) {
+        for client in ids.iter().filter_map(|id| self.get(*id)) {
+            client.kill.notify_one();
         }
     }
 

@@ -5,27 +5,135 @@
 //! quorum. For the same reason a store that fails does not fail a change.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::Server;
+use super::memory_watch::{apply_shares, memory_shares};
+use super::observe::slow::SlowLog;
+use super::observe::spans::Spans;
+use super::observe::spikes::Spikes;
+use super::observe::system::now_ms;
+use super::spreading::{ask_peers, sync_store};
+use crate::base::timeouts::server::SETTINGS_SYNC_TIMEOUT;
 use crate::base::wire::Wire;
-use crate::commands::core::host::Host;
-use crate::config::{ClusterValues, SettingRecord, SettingText};
-use crate::env::blocking;
+use crate::commands::events::Classes;
+use crate::config::{ClusterValues, Config, Fsync, Reload, SettingRecord, SettingText, Settings};
+use crate::node::{CurrentNode, Node};
 use crate::peer::{Response, ServerRequest};
-use crate::storage::{Change, Space, Store, StoreError};
+use crate::replication::repair::throttle::Rules;
+use crate::storage::{Change, Space, Store, StoreError, SyncPolicy};
 
 /// The key in [`Space::Node`].
 const KEY: &[u8] = b"cluster-settings";
 
-/// How long a reply waits for a disk that hangs.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Applies changes of settings to the running node, and keeps the cluster-wide ones.
+pub(super) struct ClusterSettings {
+    current: CurrentNode,
+    settings: Arc<Settings>,
+    slow: Arc<SlowLog>,
+    spans: Arc<Spans>,
+    spikes: Arc<Spikes>,
+    /// What was set for the whole cluster. It is locked during any change of settings, so that changes apply in order.
+    values: Mutex<ClusterValues>,
+}
 
-impl Server {
+impl ClusterSettings {
+    pub(super) fn new(
+        current: &CurrentNode,
+        settings: &Arc<Settings>,
+        slow: &Arc<SlowLog>,
+        spans: &Arc<Spans>,
+        spikes: &Arc<Spikes>,
+    ) -> Self {
+        Self {
+            current: current.clone(),
+            settings: settings.clone(),
+            slow: slow.clone(),
+            spans: spans.clone(),
+            spikes: spikes.clone(),
+            values: Mutex::default(),
+        }
+    }
+
+    pub(super) fn snapshot(&self) -> ClusterValues {
+        self.values.lock().clone()
+    }
+
+    /// `CONFIG SET`. `set` changes the settings, and returns the names of those that differ.
+    pub(super) fn change(
+        &self,
+        pairs: &[(Bytes, Bytes)],
+        set: impl FnOnce() -> Result<Vec<&'static str>, String>,
+    ) -> Result<(), String> {
+        let mut values = self.values.lock();
+        for directive in set()?.into_iter().filter_map(crate::config::find) {
+            self.apply(directive.reload, &self.settings.config());
+        }
+        self.record_settings(&mut values, pairs);
+        Ok(())
+    }
+
+    /// `CONFIG REWRITE`. No setting changes while `write` writes the file.
+    pub(super) fn rewrite(&self, write: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        let mut values = self.values.lock();
+        write()?;
+        values.note_rewritten();
+        self.store_settings(&values);
+        Ok(())
+    }
+
+    /// Submits the values to a store that was opened again.
+    pub(super) fn store_again(&self) {
+        self.store_settings(&self.values.lock());
+    }
+
+    /// Has a node follow settings that were changed since it was made.
+    pub(super) fn apply_again(&self) {
+        let _no_change = self.values.lock();
+        let config = self.settings.config();
+        [
+            Reload::General,
+            Reload::SyncPolicy,
+            Reload::Quorums,
+            Reload::StrictDatabases,
+            Reload::Memory,
+        ]
+        .into_iter()
+        .for_each(|reload| self.apply(reload, &config));
+    }
+
+    /// Has the running parts follow a setting that was changed.
+    fn apply(&self, reload: Reload, config: &Config) {
+        let node = self.current.get();
+        let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
+        match reload {
+            Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
+            Reload::Quorums => {
+                quorums.set(
+                    config.read_quorum,
+                    config.write_quorum,
+                    &config.database_quorums,
+                );
+            }
+            Reload::StrictDatabases => {
+                quorums.set_strict(|db| config.strict_databases.contains(db.0))
+            }
+            Reload::Memory => {
+                let shares = memory_shares(config);
+                apply_shares(&shares, &node);
+                replica.set_cache_bytes(shares.rows);
+            }
+            Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
+            Reload::Tracing => self.spans.configure(config),
+            Reload::SlowLog => self.slow.configure(config),
+            // What else changes is in here, or read from the settings where it is needed.
+            Reload::General => configure(&node, config),
+        }
+    }
+
     /// Takes over the stored values, except for settings that were edited.
     pub(super) fn read_settings(&self, store: &dyn Store) -> Result<(), StoreError> {
         let Some(raw) = store.get(Space::Node, KEY)? else {
@@ -42,7 +150,7 @@ impl Server {
         let stored = values.records().iter().map(|it| it.setting.clone());
         let stored: Vec<_> = stored.filter(|(name, _)| !is_edited(name)).collect();
         self.settings.adopt(&stored);
-        *self.cluster_values.lock() = values;
+        *self.values.lock() = values;
         Ok(())
     }
 
@@ -56,7 +164,7 @@ impl Server {
 
     /// Returns whether an edit has replaced a value of the cluster.
     fn apply_edits(&self) -> bool {
-        let mut values = self.cluster_values.lock();
+        let mut values = self.values.lock();
         let (before, mut edits) = (values.clone(), Vec::new());
         for setting in self.settings.declared() {
             let Some(set) = before.overriding(setting) else {
@@ -75,7 +183,7 @@ impl Server {
             }
         }
         self.adopt_settings(&edits);
-        values.set(edits, self.now_ms(), self.node().me.0);
+        values.set(edits, now_ms(), self.current.get().me.0);
         values.note_declared(self.settings.declared());
         if *values != before {
             self.store_settings(&values);
@@ -84,21 +192,21 @@ impl Server {
     }
 
     /// Records the cluster's settings among those that `CONFIG SET` has named, even if unchanged: a peer's may differ.
-    pub(super) fn record_settings(&self, values: &mut ClusterValues, pairs: &[(Bytes, Bytes)]) {
+    fn record_settings(&self, values: &mut ClusterValues, pairs: &[(Bytes, Bytes)]) {
         let named = pairs
             .iter()
             .filter_map(|(name, _)| self.settings.cluster_text(name));
         let named: Vec<_> = named.collect();
         if !named.is_empty() {
-            values.set(named, self.now_ms(), self.node().me.0);
+            values.set(named, now_ms(), self.current.get().me.0);
             self.store_settings(values);
         }
     }
 
     /// Submits the values to the store. One that has failed gets them when it is opened again.
-    pub(super) fn store_settings(&self, values: &ClusterValues) {
+    fn store_settings(&self, values: &ClusterValues) {
         let (node, row) = (
-            self.node(),
+            self.current.get(),
             Change::put(Space::Node, KEY, values.to_bytes().to_vec()),
         );
         if let Err(error) = node.replica().committer().submit([row], &[]) {
@@ -108,28 +216,21 @@ impl Server {
 
     /// Returns when this node's values are on its disk and at the live peers.
     pub(super) async fn spread_settings(&self) {
-        let records = self.cluster_values.lock().records().to_vec();
+        let records = self.values.lock().records().to_vec();
         tokio::join!(self.exchange_settings(records), self.sync_settings());
     }
 
     async fn sync_settings(&self) {
-        let env = self.node().coordinator.env.clone();
-        let committer = self.node().replica().committer().clone();
-        let sync = async move {
-            committer.wait(committer.last()).await.ok()?;
-            blocking(&*env, move || committer.sync()).await?.ok()
-        };
-        if timeout(SYNC_TIMEOUT, sync).await != Ok(Some(())) {
+        let sync = sync_store(&self.current.get());
+        if !matches!(timeout(SETTINGS_SYNC_TIMEOUT, sync).await, Ok(Some(Ok(())))) {
             tracing::warn!("the cluster's settings are in force, but not on this node's disk yet");
         }
     }
 
     /// Sends records to the live peers, and merges what those know besides.
     pub(super) async fn exchange_settings(&self, records: Vec<SettingRecord>) {
-        let digest = self.cluster_values.lock().digest();
-        for response in self
-            .ask_peers(ServerRequest::Settings { records, digest })
-            .await
+        let digest = self.values.lock().digest();
+        for response in ask_peers(&self.current, ServerRequest::Settings { records, digest }).await
         {
             if let Response::Settings(records) = response {
                 self.merge_settings(records);
@@ -149,7 +250,7 @@ impl Server {
             if is_change {
                 self.sync_settings().await;
             }
-            let values = self.cluster_values.lock();
+            let values = self.values.lock();
             if values.digest() == digest {
                 Response::Done
             } else {
@@ -159,7 +260,7 @@ impl Server {
     }
 
     fn merge_settings(&self, records: Vec<SettingRecord>) {
-        let mut values = self.cluster_values.lock();
+        let mut values = self.values.lock();
         let new = values.merge(records);
         if !new.is_empty() {
             self.adopt_settings(&new);
@@ -171,5 +272,52 @@ impl Server {
         for directive in self.settings.adopt(settings) {
             self.apply(directive.reload, &self.settings.config());
         }
+    }
+}
+
+/// Passes to a node the live settings that it was not constructed with. Idempotent.
+pub(super) fn configure(node: &Node, config: &Config) {
+    node.coordinator.throttle.set_rules(rules(config));
+    node.coordinator.quorums.set_zones(config.write_zones);
+    node.coordinator
+        .tracking
+        .table()
+        .set_max_keys(config.tracked_keys);
+    node.coordinator.leases.set_on(config.read_leases);
+    node.coordinator.given_leases.set_on(config.read_leases);
+    node.replica().hints().set_limit(config.hint_limit);
+    apply_shares(&memory_shares(config), node);
+    node.coordinator
+        .scripts
+        .running
+        .set_threshold(config.busy_reply_threshold);
+    node.coordinator
+        .scripts
+        .running
+        .set_timeout(config.script_timeout_ms);
+    node.evictor.configure(config.eviction);
+    node.replica().set_stream_settings(config.stream_settings);
+    node.replica().set_compact_limits(config.compact_limits);
+    node.coordinator
+        .notified
+        .set(Classes::of(&config.keyspace_events));
+}
+
+/// The settings of the background throttle.
+fn rules(config: &Config) -> Rules {
+    Rules {
+        throttle: config.background_throttle,
+        limit: config.background_limit,
+        floor: config.background_floor,
+        processors: std::thread::available_parallelism().map_or(1, usize::from),
+        ..Rules::default()
+    }
+}
+
+fn sync_policy(fsync: Fsync) -> SyncPolicy {
+    match fsync {
+        Fsync::Always => SyncPolicy::Always,
+        Fsync::EverySecond => SyncPolicy::EverySec,
+        Fsync::No => SyncPolicy::No,
     }
 }

@@ -11,32 +11,30 @@
 mod credit;
 mod exchange;
 mod invalidations;
-mod large_replies;
 mod moving;
 mod pushes;
-mod read_ahead;
+mod reply_buffer;
+mod request_reader;
 mod slot_refresh;
 mod transaction;
 mod turn;
 mod waiting;
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use bytes::BytesMut;
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use smallvec::SmallVec;
 use tokio::task::yield_now;
-use tokio::time::sleep;
 
 use self::exchange::Exchange;
-use self::read_ahead::Decoded;
+use self::reply_buffer::ReplyBuffer;
+use self::request_reader::{Decoded, RequestReader};
 use self::slot_refresh::SlotRefresh;
 use self::transaction::{Queued, finished};
 use self::turn::{PipelineTurn, unless_too_large};
@@ -48,27 +46,24 @@ use super::observe::key_costs::MeteredCalls;
 use super::observe::slow::HeldArguments;
 use super::observe::spans::Followed;
 use super::observe::system::wall;
-use crate::base::budget::NO_MEMORY;
 use crate::commands::core::handling::Mark;
-use crate::commands::core::host::{Host, Pause};
+use crate::commands::core::host::Pause;
 use crate::commands::core::session::ClientMode;
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError, Session, Spec};
 use crate::config::Requirement;
+use crate::memory::NO_MEMORY;
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::blocking::waiting::is_nothing;
 use crate::replication::trace::Trace;
 use crate::replication::{ConnectionWrites, Finished, MANY_ARGUMENTS, Started};
-use crate::resp::{Arguments, Decoder, Limits, Long, Protocol, ProtocolError, Reply, encode};
+use crate::resp::{Arguments, Decoder, Limits, ProtocolError, Reply, encode};
 use crate::storage::{StoreError, Ticket};
 use crate::tls::Stream;
 
 /// Replies of a pipeline are written when they reach this size, not only at its end.
 const FLUSH_BYTES: usize = 256 * 1024;
-
-/// How often a paused command looks whether the pause has been lifted.
-const PAUSE_STEP: Duration = Duration::from_millis(50);
 
 const SPEAKS_HTTP: &str = "It looks like somebody is sending POST or Host: commands to redynamo. This is likely due to an \
 attacker attempting to use Cross Protocol Scripting to compromise your redynamo instance. Connection aborted.";
@@ -117,28 +112,21 @@ struct Connection {
     server: Arc<Server>,
     client: Arc<Client>,
     session: Session,
-    decoder: Decoder,
-    input: BytesMut,
-    /// Requests that were taken off the input ahead of their turn.
-    ahead: VecDeque<Decoded>,
-    output: BytesMut,
+    requests: RequestReader,
+    replies: ReplyBuffer,
     exchange: Exchange,
     turn: PipelineTurn,
     /// Replies that wait for other nodes, and those after them.
     waiting: FuturesOrdered<BoxFuture<'static, (Finished, Running)>>,
     /// Keys that the waiting ones touch.
     touched: SmallVec<[u64; 8]>,
-    /// Streamed replies, each with its offset in the output buffer.
-    long: Vec<(usize, Protocol, Long)>,
-    /// The commit that replies in the buffer wait for, and where in the buffer the first of them begins.
-    commit: Option<(Ticket, usize)>,
     wrote: ConnectionWrites,
     /// Whether the node had no peers when the last command began.
     is_alone: bool,
     /// Commands that wait for EXEC.
     queue: Vec<Queued>,
     /// Whether the client was told to move to another node.
-    told: bool,
+    was_moved: bool,
     slot_refresh: SlotRefresh,
     /// The last command has found nothing, and is to wait.
     waits: Option<Waiting>,
@@ -161,26 +149,23 @@ impl Server {
         let client = self.clients.add(session.clone());
         let id = session.id;
         self.logins
+            .limits()
             .set_pending(id, !session.authenticated || tls == Requirement::Yes);
         let mut decoder = Decoder::new(self.limits(&session));
         decoder.set_budget(self.node().replica().pages().budget().clone());
         let mut connection = Box::new(Connection {
-            decoder,
+            requests: RequestReader::new(decoder),
             trusted: session.authenticated,
             session,
-            input: BytesMut::new(),
-            ahead: VecDeque::new(),
-            output: BytesMut::new(),
+            replies: ReplyBuffer::default(),
             exchange: Exchange::default(),
             turn: PipelineTurn::new(),
-            long: Vec::new(),
             waiting: FuturesOrdered::new(),
             touched: SmallVec::new(),
-            commit: None,
             wrote: ConnectionWrites::default(),
             is_alone: false,
             queue: Vec::new(),
-            told: false,
+            was_moved: false,
             slot_refresh: SlotRefresh::default(),
             waits: None,
             last: None,
@@ -190,7 +175,7 @@ impl Server {
         });
         // The task is most of what an idle client costs. So it holds the state once, and rare steps are boxed.
         async move {
-            Box::pin(self.wait_a_moment()).await;
+            Box::pin(self.await_startup()).await;
             let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
             let _ = client.task.set(task);
             tokio::select! {
@@ -204,9 +189,9 @@ impl Server {
             }
             drop(connection);
             self.clients.remove(id);
-            self.logins.set_pending(id, false);
+            self.logins.limits().set_pending(id, false);
             if self.pubsub.forget(id) {
-                Box::pin(self.send_subscribers()).await;
+                Box::pin(self.shared.send_subscribers()).await;
             }
         }
     }
@@ -230,6 +215,7 @@ impl Connection {
         };
         self.server
             .logins
+            .limits()
             .set_pending(self.session.id, !self.trusted);
         self.follow_login();
         self.client.state.lock().session = self.session.clone();
@@ -241,7 +227,7 @@ impl Connection {
             };
             let read = match waited {
                 Some(waited) => waited,
-                None if self.session.hears() => self.read_or_hear(&mut stream).await,
+                None if self.session.hears() => self.read_or_push(&mut stream).await,
                 None if self.may_be_moved() => self.read_or_move(&mut stream).await,
                 None => self.read(&mut stream).await,
             };
@@ -268,7 +254,7 @@ impl Connection {
                     return;
                 }
                 Err(End::AfterReply) => {
-                    let _ = Box::pin(self.say_farewell(&node, &mut stream)).await;
+                    let _ = Box::pin(self.close_after_replies(&node, &mut stream)).await;
                     if self.ends_node() {
                         // Closed by the end of the process, as with Redis: a client that sees it
                         // may start the node again at once.
@@ -303,9 +289,10 @@ impl Connection {
     fn follow_login(&mut self) {
         if self.trusted != self.session.authenticated {
             self.trusted = self.session.authenticated;
-            self.decoder.set_limits(self.server.limits(&self.session));
+            self.requests.set_limits(self.server.limits(&self.session));
             self.server
                 .logins
+                .limits()
                 .set_pending(self.session.id, !self.trusted);
         }
     }
@@ -320,9 +307,12 @@ impl Connection {
         self.refresh();
         let mut began = Instant::now();
         self.turn.begin_batch();
-        self.put_invalidations();
+        self.encode_invalidations();
         loop {
-            match self.next_request(node) {
+            match self
+                .requests
+                .next_request(&self.server, node, &self.session)
+            {
                 Ok(Some(request)) => {
                     if is_http(&request.args) {
                         let Session { id, addr, .. } = &self.session;
@@ -351,7 +341,7 @@ impl Connection {
                 }
                 Ok(None) => {
                     // A socket that always has more of a large request would keep this thread.
-                    if self.decoder.held() >= FLUSH_BYTES {
+                    if self.requests.held() >= FLUSH_BYTES {
                         yield_now().await;
                     }
                     return self.finish_batch(node, stream).await;
@@ -366,7 +356,7 @@ impl Connection {
                     encode(
                         &Reply::Error(error.reply()),
                         self.session.protocol,
-                        &mut self.output,
+                        self.replies.buffer(),
                     );
                     return Err(End::AfterReply);
                 }
@@ -385,7 +375,7 @@ impl Connection {
         let Decoded { called, args, .. } = request;
         self.session.is_followed = request.is_followed;
         if self.session.tracking.is_some() {
-            self.prepare_tracking(node, called.as_ref().ok().copied());
+            invalidations::prepare_tracking(&mut self.session, node, called.as_ref().ok().copied());
         }
         if self.session.multi.is_some() {
             self.altered = true;
@@ -404,9 +394,9 @@ impl Connection {
         }
         let has_turn = self.waiting.is_empty() || self.may_overlap(spec, &args);
         if !has_turn
-            || self.server.is_paused()
+            || self.server.pause.active().is_some()
             || node.replica().is_behind()
-            || !self.try_pay(node, spec, &args)
+            || !credit::try_pay(&self.session, node, spec, &args)
         {
             return Some(Box::pin(self.serve_in_turn(node, called, args, began)));
         }
@@ -426,13 +416,13 @@ impl Connection {
             self.drain().await;
         }
         if let Some(spec) = spec.filter(|spec| spec.allows(args.len()))
-            && self.server.is_paused()
+            && self.server.pause.active().is_some()
         {
             self.server
                 .wait_out_pause(node, &self.client, &[(spec, &args)])
                 .await;
         }
-        if let Err(full) = self.pay(node, spec, &args).await {
+        if let Err(full) = credit::pay(&self.session, &self.server.stats, node, spec, &args).await {
             return self.refuse(full, began);
         }
         node.replica().keep_up().await;
@@ -456,7 +446,7 @@ impl Connection {
             .and_then(|spec| touched(spec, &args));
         self.show(spec, &args);
         let held = self.server.slow.hold(spec, &args);
-        let may_wait = self.may_wait(spec, &args);
+        let may_wait = waiting::may_wait(&self.session, spec, &args);
         self.server.hot.see(spec, &args);
         let call = spec.map(|spec| Call { spec, args: &args });
         let metered = self.server.key_costs.begin(call);
@@ -540,11 +530,10 @@ impl Connection {
     ) {
         *began = Instant::now();
         if let Some(ticket) = ticket {
-            let (last, _) = self.commit.get_or_insert((ticket, self.output.len()));
-            *last = ticket.max(*last);
+            self.replies.depend_on(ticket);
         }
         if self.waiting.is_empty() {
-            self.put(finished, running, *began);
+            self.complete(finished, running, *began);
         } else {
             self.await_reply(ready(finished), running);
         }
@@ -559,7 +548,7 @@ impl Connection {
         self.waiting.push_back(Box::pin(answered));
     }
 
-    fn put(&mut self, finished: Finished, running: Running, now: Instant) {
+    fn complete(&mut self, finished: Finished, running: Running, now: Instant) {
         let Finished { reply, wrote, .. } = finished;
         self.wrote.note(&wrote, self.is_alone);
         let took = now.saturating_duration_since(running.began);
@@ -593,25 +582,15 @@ impl Connection {
             self.server.stats.error(text);
         }
         let wanted = self.session.wants_reply() || matches!(reply, Reply::Several(_));
-        match running.metered.filter(|_| running.spec.is_some()) {
-            None => self.put_if(wanted, reply),
-            Some(calls) => {
-                let written = |it: &Self| (it.output.len() + it.large_bytes()) as u64;
-                let (weights, before) = (calls.weights(&reply), written(self));
-                self.put_if(wanted, reply);
-                let bytes = written(self).saturating_sub(before);
-                self.server.key_costs.end(&calls, took, bytes, &weights);
-            }
+        let metered = running.metered.filter(|_| running.spec.is_some());
+        let metered = metered.map(|it| (it.weights(&reply), self.replies.total_bytes(), it));
+        if wanted {
+            self.replies
+                .push(reply, self.session.protocol, &self.server.current);
         }
-    }
-
-    #[inline(always)]
-    fn put_if(&mut self, wanted: bool, reply: Reply) {
-        let has_long = reply.has_long();
-        match reply {
-            _ if !wanted => {}
-            Reply::Named(pairs) if has_long => self.put_named(pairs),
-            reply => self.put_one(reply),
+        if let Some((weights, before, calls)) = metered {
+            let bytes = self.replies.total_bytes().saturating_sub(before) as u64;
+            self.server.key_costs.end(&calls, took, bytes, &weights);
         }
     }
 
@@ -623,7 +602,7 @@ impl Connection {
 
     async fn drain(&mut self) {
         while let Some((finished, running)) = self.waiting.next().await {
-            self.put(finished, running, Instant::now());
+            self.complete(finished, running, Instant::now());
         }
         self.touched.clear();
     }
@@ -639,7 +618,7 @@ impl Connection {
         state.active = tokio::time::Instant::now();
         self.client.is_idle.store(false, Ordering::Relaxed);
         state.last = self.last;
-        state.query_buffer = self.input.len();
+        state.query_buffer = self.requests.undecoded().len();
         if !std::mem::take(&mut self.altered) {
             return;
         }
@@ -685,13 +664,6 @@ fn explains(spec: Option<&Spec>) -> bool {
 }
 
 impl Server {
-    fn is_paused(&self) -> bool {
-        self.pause
-            .load()
-            .as_ref()
-            .is_some_and(|pause| self.now_ms() < pause.until_ms)
-    }
-
     /// Has a client wait while CLIENT PAUSE says so of what it is about to run.
     async fn wait_out_pause(
         &self,
@@ -704,17 +676,11 @@ impl Server {
             writes |= self.is_writing_script(node, spec, args).await;
         }
         let holds = |pause: &Pause| writes || runs.iter().any(|(spec, _)| pause.holds(spec));
-        let held = |pause: &Pause| self.now_ms() < pause.until_ms && holds(pause);
-        let pause = || self.pause.load().as_deref().copied().filter(held);
-        if pause().is_none() {
-            return;
+        if self.pause.active().as_ref().is_some_and(holds) {
+            client.paused.store(true, Ordering::Relaxed);
+            self.pause.wait(holds).await;
+            client.paused.store(false, Ordering::Relaxed);
         }
-        client.paused.store(true, Ordering::Relaxed);
-        while let Some(pause) = pause() {
-            let left = Duration::from_millis(pause.until_ms.saturating_sub(self.now_ms()));
-            sleep(left.min(PAUSE_STEP)).await;
-        }
-        client.paused.store(false, Ordering::Relaxed);
     }
 
     /// Waits for what the replies of a batch depend on.

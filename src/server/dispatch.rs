@@ -10,7 +10,6 @@ use tokio::time::sleep;
 
 use super::Server;
 use super::shared_state::SharedChange;
-use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::commands::core::errors::{NO_AUTH, miscounted, wrong_arity};
 use crate::commands::core::handling::{InMulti, Mark};
 use crate::commands::core::host::{Host, Pause, PauseScope};
@@ -19,6 +18,7 @@ use crate::commands::core::spec::{ClusterCall, Flags, Handler};
 use crate::commands::node::debug;
 use crate::commands::transactions::aborted;
 use crate::commands::{Answer, Call, CommandError, Prefixed, Session, Spec, find};
+use crate::memory::{HEADROOM, NoHeadroom};
 use crate::node::Node;
 use crate::replication::multi_key::scan::ScanScope;
 use crate::replication::trace::{Trace, shown};
@@ -173,11 +173,11 @@ impl Server {
         session: &mut Session,
         run: impl FnOnce(&mut Session) -> Answer,
     ) -> Started {
-        let generation = self.users.generation();
+        let generation = self.accounts.users().generation();
         let listened = (session.subscribed, session.monitors);
         let settings = spec
             .has(Mark::ChangesSettings)
-            .then(|| self.cluster_values.lock().clone());
+            .then(|| self.cluster_settings.snapshot());
         let tracked = session.tracking.as_ref().map(|it| it.options.clone());
         let reply = run(session).unwrap_or_else(CommandError::into_reply);
         match (tracked, &session.tracking) {
@@ -189,7 +189,7 @@ impl Server {
             }
         }
         let pauses = spec.has(Mark::Pauses) || spec.has(Mark::Unpauses);
-        let change = if settings.is_some_and(|before| before != *self.cluster_values.lock()) {
+        let change = if settings.is_some_and(|before| before != self.cluster_settings.snapshot()) {
             Some(SharedChange::Settings)
         } else if pauses && session.mode == ClientMode::Standalone && !reply.is_error() {
             Some(SharedChange::Pause)
@@ -198,19 +198,23 @@ impl Server {
         } else {
             None
         };
-        if spec.flags.has(Flags::ADMIN) && generation != self.users.generation() {
-            self.enforce(Some(session.id));
+        if spec.flags.has(Flags::ADMIN) && generation != self.accounts.users().generation() {
+            self.accounts.enforce(Some(session.id));
             self.refresh(session);
-            let (server, node, spread) = (self.clone(), self.node(), self.after_spreading(reply));
+            let (server, node, spread) = (
+                self.clone(),
+                self.node(),
+                self.accounts.after_spreading(reply),
+            );
             return Started::Later(Box::pin(async move {
                 if let Some(change) = change {
-                    server.share(change).await;
+                    server.shared.share(change).await;
                 }
                 node.coordinator.finish(spread).await
             }));
         }
         if let Some(change) = change {
-            return self.after_sharing(change, reply);
+            return self.shared.after_sharing(change, reply);
         }
         match std::mem::take(&mut session.delay) {
             Duration::ZERO => done(reply),
@@ -227,10 +231,10 @@ impl Server {
             until_ms: self.now_ms().saturating_add(ms),
             holds: PauseScope::All,
         };
-        let (before, this) = (self.pause.swap(Some(Arc::new(asleep))), self.clone());
+        let (before, this) = (self.pause.replace(Some(asleep)), self.clone());
         Started::Later(Box::pin(async move {
             sleep(Duration::from_millis(ms)).await;
-            this.pause.store(before);
+            this.pause.replace(before);
             Reply::ok().into()
         }))
     }
@@ -392,7 +396,7 @@ mod tests {
             matches!(started, Started::Later(_)),
             "it is answered when that is over"
         );
-        let pause = server.pause.load_full().expect("others wait");
+        let pause = server.pause.latest().expect("others wait");
         assert!(pause.until_ms >= before + 100_000, "{pause:?}");
         for name in ["PING", "GET", "CLIENT"] {
             assert!(

@@ -10,44 +10,84 @@
 //! Notices are numbered by the time, because redis-py ignores a number that it has already had from another node.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::{sleep, timeout};
 
-use super::Server;
-use super::clients::{Client, ClientState};
+use super::clients::{Client, ClientState, Clients};
+use super::observe::system::now_ms;
+use crate::base::timeouts::server::{REDIRECT_GRACE, handover_timeout};
 use crate::cluster::Member;
 use crate::cluster::view::Standing;
 use crate::commands::Session;
-use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Notices};
-use crate::config::Config;
-use crate::node::Node;
+use crate::config::Settings;
+use crate::node::{CurrentNode, Node};
+use crate::resp::Reply;
 
 /// How often to look whether they have gone.
-const LOOK: Duration = Duration::from_millis(5);
-/// How long clients have that are told by a `MOVED`: a few commands of one that is in use.
-const MOMENT: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How long clients have for leaving. A supervisor kills a node when `shutdown-timeout` is over, as
-/// containers do after as many seconds; so a part of them is left for what the node has to put in
-/// order itself.
-pub(super) fn grace_period(config: &Config) -> Duration {
-    config.shutdown_timeout - config.shutdown_timeout / 5
+/// Moves clients to other nodes before a shutdown.
+pub struct Handover {
+    current: CurrentNode,
+    settings: Arc<Settings>,
+    clients: Arc<Clients>,
+    /// The number of the shutdown notice. It is a timestamp, because client libraries heed each
+    /// number only once.
+    last_notice: AtomicU64,
+    /// Set by `SHUTDOWN NOW`.
+    hurried: AtomicBool,
 }
 
-impl Server {
+impl Handover {
+    pub(super) fn new(
+        current: &CurrentNode,
+        settings: &Arc<Settings>,
+        clients: &Arc<Clients>,
+    ) -> Self {
+        Self {
+            current: current.clone(),
+            settings: settings.clone(),
+            clients: clients.clone(),
+            last_notice: AtomicU64::new(0),
+            hurried: AtomicBool::new(false),
+        }
+    }
+
+    /// Makes the shutdown wait for neither clients nor peers.
+    pub(super) fn skip(&self) {
+        self.hurried.store(true, Ordering::Relaxed);
+    }
+
+    /// The `MOVING` notice for a client: its number, the seconds that are left, and the address of another node.
+    pub(super) fn notice(&self, session: &Session) -> Option<Reply> {
+        let address = self.successor(session)?;
+        let address = match session.notices {
+            Notices::Address => Reply::Bulk(address.into()),
+            Notices::Bare | Notices::Off => Reply::Nil,
+        };
+        let seconds =
+            Reply::Int(handover_timeout(self.settings.config().shutdown_timeout).as_secs() as i64);
+        let number = Reply::Int(self.last_notice.load(Ordering::Relaxed) as i64);
+        let name = Reply::bulk_static("MOVING");
+        Some(Reply::Push(vec![name, number, seconds, address]))
+    }
+
     /// Hands coordination and clients over to other nodes, and delivers hints to their owners.
     /// Returns at once after `SHUTDOWN NOW`.
     pub async fn hand_over(&self) {
-        let (node, time_limit) = (self.node(), grace_period(&self.settings.config()));
+        let (node, time_limit) = (
+            self.current.get(),
+            handover_timeout(self.settings.config().shutdown_timeout),
+        );
         if self.hurried.load(Ordering::Relaxed) || time_limit.is_zero() {
             return;
         }
         let (gone, left) = join(
-            timeout(time_limit, self.see_off(&node)),
+            timeout(time_limit, self.move_clients(&node)),
             timeout(time_limit, node.handoff.hand_off_hints()),
         )
         .await;
@@ -66,7 +106,7 @@ impl Server {
     }
 
     /// Waits until clients have gone to others, if there are any.
-    async fn see_off(&self, node: &Arc<Node>) {
+    async fn move_clients(&self, node: &Arc<Node>) {
         if [false, true].into_iter().all(|tls| {
             self.successor(&Session {
                 tls,
@@ -77,26 +117,26 @@ impl Server {
             return;
         }
         node.resign().await;
-        self.last_notice.store(self.now_ms(), Ordering::Relaxed);
+        self.last_notice.store(now_ms(), Ordering::Relaxed);
         // Some connect again before they know that they are to go.
-        let told = async {
+        let notified = async {
             while self
                 .clients
                 .all()
                 .into_iter()
-                .filter(|client| self.tell(client))
+                .filter(|client| self.notify(client))
                 .count()
                 > 0
             {
-                sleep(LOOK).await;
+                sleep(CHECK_INTERVAL).await;
             }
         };
-        let ((), _) = join(told, timeout(MOMENT, self.see_unasked_off())).await;
+        let ((), _) = join(notified, timeout(REDIRECT_GRACE, self.await_redirected())).await;
         node.be_forgotten().await;
     }
 
     /// Waits until clients in cluster mode have gone that did not ask for notices.
-    async fn see_unasked_off(&self) {
+    async fn await_redirected(&self) {
         let is_expected = |client: &Arc<Client>| {
             let state = client.state.lock();
             state.session.mode == ClientMode::Cluster
@@ -104,12 +144,12 @@ impl Server {
                 && may_move(&state)
         };
         while self.clients.all().iter().any(is_expected) {
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 
     /// Notifies a client that asked for notices. Returns whether it can be expected to leave.
-    fn tell(&self, client: &Client) -> bool {
+    fn notify(&self, client: &Client) -> bool {
         let state = client.state.lock();
         let goes = match state.session.mode {
             ClientMode::Standalone => self.successor(&state.session).is_some(),
@@ -125,14 +165,14 @@ impl Server {
 
     /// Whether clients in cluster mode have nothing to ask here any more, and others to go to.
     fn answers_for_no_slot(&self) -> bool {
-        let view = self.node().coordinator.view.load_full();
+        let view = self.current.get().coordinator.view.load_full();
         !view.slots.ranges.is_empty() && view.slots.ranges.iter().all(|range| range.node != view.me)
     }
 
     /// `host:port` of the node to which a client should move, if any. Clients are spread over the
     /// nodes.
-    pub(super) fn successor(&self, client: &Session) -> Option<String> {
-        let view = self.node().coordinator.view.load_full();
+    fn successor(&self, client: &Session) -> Option<String> {
+        let view = self.current.get().coordinator.view.load_full();
         let port = view
             .nodes
             .get(&view.me)?
@@ -193,7 +233,7 @@ mod tests {
         let server = server_among(1, "").0;
         let node = server.node();
         let mut member = node.membership().members.get(&node.me).unwrap().clone();
-        let mut told = |host: &str, library: &'static str| {
+        let mut notified = |host: &str, library: &'static str| {
             member.host = host.to_owned();
             address_for(
                 &Session {
@@ -211,22 +251,22 @@ mod tests {
             "",
         ] {
             assert_eq!(
-                told("10.0.0.1", library).as_deref(),
+                notified("10.0.0.1", library).as_deref(),
                 Some("10.0.0.1:6379"),
                 "{library}"
             );
-            assert_eq!(told("", library), None);
+            assert_eq!(notified("", library), None);
         }
         assert_eq!(
-            told("::1", "redis-py(kombu_v5.6)").as_deref(),
+            notified("::1", "redis-py(kombu_v5.6)").as_deref(),
             Some("::1:6379")
         );
         assert_eq!(
-            told("::1", "go-redis(,go1.25.1)").as_deref(),
+            notified("::1", "go-redis(,go1.25.1)").as_deref(),
             Some("[::1]:6379")
         );
         assert_eq!(
-            (told("::1", "node-redis"), told("::1", "Lettuce")),
+            (notified("::1", "node-redis"), notified("::1", "Lettuce")),
             (None, None)
         );
     }

@@ -1,14 +1,12 @@
 //! The node as commands see it: what [`Host`] asks for, from the parts that have it.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
 use super::clients::Client;
-use super::memory_shares::{MemoryShares, most_clients};
-use super::observe::facts;
-use super::observe::system;
+use super::observe::{facts, system};
+use super::spreading::sync_store;
 use super::{Server, file_limit, users};
 use crate::commands::core::facts::{
     ClientFacts, ClusterFacts, Facts, Histogram, LatencyEvent, SentinelFacts, SlowEntry,
@@ -17,22 +15,17 @@ use crate::commands::core::host::{AclCommand, CommandQuery, Host, Pause};
 use crate::commands::core::operator::HotkeysRequest;
 use crate::commands::core::session::Subscription;
 use crate::commands::dynamo::operate::OperatorRequest;
-use crate::commands::events::Classes;
 use crate::commands::node::pubsub::News;
 use crate::commands::{Answer, Call, CommandError, Session, Spec, acl, by_full_name, describe};
-use crate::config::{Config, Fsync, Reload};
-use crate::env::blocking;
-use crate::node::Node;
-use crate::replication::repair::throttle::Rules;
+use crate::memory::max_clients;
 use crate::resp::Reply;
-use crate::storage::SyncPolicy;
 
 /// What a connection takes beside its buffers: session, register entry, task.
 const CONNECTION_BYTES: u64 = 2048;
 
 impl Host for Server {
     fn now_ms(&self) -> u64 {
-        system::wall().as_millis() as u64
+        system::now_ms()
     }
 
     fn now_us(&self) -> u64 {
@@ -58,29 +51,37 @@ impl Host for Server {
     }
 
     fn acl(&self, command: AclCommand, call: &Call, session: &Session) -> Answer {
-        acl::run(command, call, session, &self.users, &self.denials, self)
+        acl::run(
+            command,
+            call,
+            session,
+            self.accounts.users(),
+            self.accounts.denials(),
+            self,
+        )
     }
 
     fn has_user(&self, name: &[u8]) -> bool {
-        self.users.get(name).is_some()
+        self.accounts.users().get(name).is_some()
     }
 
     fn has_no_password(&self, name: &[u8]) -> bool {
-        self.users
+        self.accounts
+            .users()
             .get(name)
             .is_some_and(|(user, _)| user.has_no_password())
     }
 
     fn needs_no_login(&self) -> bool {
-        self.users.is_open()
+        self.accounts.users().is_open()
     }
 
     fn load_users(&self) -> Result<(), String> {
-        self.load_acl_file()
+        self.accounts.load_acl_file()
     }
 
     fn save_users(&self) -> Result<(), String> {
-        self.save_acl_file()
+        self.accounts.save_acl_file()
     }
 
     fn authenticate(
@@ -90,7 +91,7 @@ impl Host for Server {
         user: &[u8],
         password: &[u8],
     ) -> Result<(), CommandError> {
-        self.log_in(call, session, user, password)
+        self.logins.log_in(call, session, user, password)
     }
 
     fn clients(&self) -> Vec<ClientFacts> {
@@ -106,27 +107,11 @@ impl Host for Server {
     }
 
     fn kill(&self, clients: &[u64]) {
-        clients
-            .iter()
-            .filter_map(|id| self.clients.get(*id))
-            .for_each(|client| client.kill.notify_one());
+        self.clients.kill(clients);
     }
 
     fn pause(&self, pause: Option<Pause>) {
-        let now = self.now_ms();
-        // Of two the longer and the stricter counts, as in Redis.
-        self.pause.rcu(
-            |held| match (pause, held.as_ref().filter(|old| now < old.until_ms)) {
-                (Some(new), Some(old)) => {
-                    let until_ms = new.until_ms.max(old.until_ms);
-                    Some(Arc::new(Pause {
-                        until_ms,
-                        holds: new.holds.max(old.holds),
-                    }))
-                }
-                (pause, _) => pause.map(Arc::new),
-            },
-        );
+        self.pause.set(pause);
     }
 
     /// WAIT ends by itself, and cannot be woken.
@@ -181,7 +166,8 @@ impl Host for Server {
         let mut found = self.settings.get(patterns);
         for (name, text) in &mut found {
             if name.eq_ignore_ascii_case("maxclients") {
-                *text = most_clients(&self.settings.config()).to_string();
+                let config = self.settings.config();
+                *text = max_clients(config.maxmemory, config.maxclients).to_string();
             }
         }
         found
@@ -189,44 +175,39 @@ impl Host for Server {
 
     fn config_set(&self, pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         check_files(pairs)?;
-        let mut cluster_values = self.cluster_values.lock();
-        let before = self.settings.config().clone();
-        // Setting a file to the name that it has is how Redis is told to read it again.
-        let names_tls = pairs
-            .iter()
-            .any(|(name, _)| name.to_ascii_lowercase().starts_with(b"tls-"));
-        let changed = self.settings.set_if(pairs, |config| {
-            if names_tls || config.tls != before.tls {
-                self.tls
-                    .configure(&config.tls)
-                    .map_err(|why| format!("Unable to update TLS configuration: {why}"))?;
+        self.cluster_settings.change(pairs, || {
+            let before = self.settings.config().clone();
+            // Setting a file to the name that it has is how Redis is told to read it again.
+            let names_tls = pairs
+                .iter()
+                .any(|(name, _)| name.to_ascii_lowercase().starts_with(b"tls-"));
+            let changed = self.settings.set_if(pairs, |config| {
+                if names_tls || config.tls != before.tls {
+                    self.tls
+                        .configure(&config.tls)
+                        .map_err(|why| format!("Unable to update TLS configuration: {why}"))?;
+                }
+                Ok(())
+            })?;
+            let config = self.settings.config();
+            if config.requirepass != before.requirepass {
+                self.accounts
+                    .users()
+                    .set_requirepass(users::requirepass(&config));
             }
-            Ok(())
-        })?;
-        let config = self.settings.config();
-        if config.requirepass != before.requirepass {
-            self.users.set_requirepass(users::requirepass(&config));
-        }
-        changed
-            .into_iter()
-            .filter_map(crate::config::find)
-            .for_each(|directive| self.apply(directive.reload, &config));
-        self.record_settings(&mut cluster_values, pairs);
-        Ok(())
+            Ok(changed)
+        })
     }
 
     fn config_rewrite(&self) -> Result<(), String> {
-        let mut cluster_values = self.cluster_values.lock();
-        self.rewrite_with_users()?;
-        cluster_values.note_rewritten();
-        self.store_settings(&cluster_values);
-        Ok(())
+        self.cluster_settings
+            .rewrite(|| self.accounts.rewrite_with_users())
     }
 
     fn reset_stats(&self) {
         self.stats.reset();
         crate::metrics::reset();
-        self.samples.lock().restart_peaks();
+        self.sampler.samples().restart_peaks();
     }
 
     fn cluster(&self) -> ClusterFacts {
@@ -234,7 +215,7 @@ impl Host for Server {
     }
 
     fn sentinel(&self, session: &Session) -> SentinelFacts {
-        self.sentinel_facts(session)
+        self.sentinel.facts(session)
     }
 
     fn facts(&self) -> Facts {
@@ -279,14 +260,9 @@ impl Host for Server {
 
     fn sync(&self) {
         let node = self.node();
-        let env = node.coordinator.env.clone();
-        let committer = node.replica().committer().clone();
+        let sync = sync_store(&node);
         node.coordinator.env.spawn(Box::pin(async move {
-            let done = match committer.wait(committer.last()).await {
-                Ok(()) => blocking(&*env, move || committer.sync()).await,
-                Err(error) => Some(Err(error)),
-            };
-            if let Some(Err(error)) = done {
+            if let Some(Err(error)) = sync.await {
                 tracing::warn!("what was asked for is not on disk: {error}");
             }
         }));
@@ -301,59 +277,15 @@ impl Host for Server {
     }
 
     fn shutdown(&self, now: bool) {
-        self.hurried.fetch_or(now, Ordering::Relaxed);
+        if now {
+            self.handover.skip();
+        }
         self.shutdown.notify_one();
     }
 
     /// Others are told at once that they are to take over: a shutdown is never taken back.
     fn abort_shutdown(&self) -> bool {
         false
-    }
-}
-
-impl Server {
-    /// Has a node follow settings that were changed since it was made.
-    pub(super) fn apply_again(&self) {
-        let _no_change = self.cluster_values.lock();
-        let config = self.settings.config();
-        [
-            Reload::General,
-            Reload::SyncPolicy,
-            Reload::Quorums,
-            Reload::StrictDatabases,
-            Reload::Memory,
-        ]
-        .into_iter()
-        .for_each(|reload| self.apply(reload, &config));
-    }
-
-    /// Has the running parts follow a setting that was changed.
-    pub(super) fn apply(&self, reload: Reload, config: &Config) {
-        let node = self.node();
-        let (replica, quorums) = (node.replica(), &node.coordinator.quorums);
-        match reload {
-            Reload::SyncPolicy => replica.set_sync_policy(sync_policy(config.fsync)),
-            Reload::Quorums => {
-                quorums.set(
-                    config.read_quorum,
-                    config.write_quorum,
-                    &config.database_quorums,
-                );
-            }
-            Reload::StrictDatabases => {
-                quorums.set_strict(|db| config.strict_databases.contains(db.0))
-            }
-            Reload::Memory => {
-                let shares = MemoryShares::of(config);
-                shares.limit(&node);
-                replica.set_cache_bytes(shares.rows);
-            }
-            Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
-            Reload::Tracing => self.spans.configure(config),
-            Reload::SlowLog => self.slow.configure(config),
-            // What else changes is in here, or read from the settings where it is needed.
-            Reload::General => configure(&node, config),
-        }
     }
 }
 
@@ -375,53 +307,6 @@ fn check_files(pairs: &[(Bytes, Bytes)]) -> Result<(), String> {
         "ERR CONFIG SET failed (possibly related to argument 'maxclients') - The operating system is not able to handle the \
          specified number of clients, try with {most}"
     ))
-}
-
-/// Passes to a node the live settings that it was not constructed with. Idempotent.
-pub(super) fn configure(node: &Node, config: &Config) {
-    node.coordinator.throttle.set_rules(rules(config));
-    node.coordinator.quorums.set_zones(config.write_zones);
-    node.coordinator
-        .tracking
-        .table()
-        .set_max_keys(config.tracked_keys);
-    node.coordinator.leases.set_on(config.read_leases);
-    node.coordinator.given_leases.set_on(config.read_leases);
-    node.replica().hints().set_limit(config.hint_limit);
-    MemoryShares::of(config).limit(node);
-    node.coordinator
-        .scripts
-        .running
-        .set_threshold(config.busy_reply_threshold);
-    node.coordinator
-        .scripts
-        .running
-        .set_timeout(config.script_timeout_ms);
-    node.evictor.configure(config.eviction);
-    node.replica().set_stream_settings(config.stream_settings);
-    node.replica().set_compact_limits(config.compact_limits);
-    node.coordinator
-        .notified
-        .set(Classes::of(&config.keyspace_events));
-}
-
-/// The settings of the background throttle.
-fn rules(config: &Config) -> Rules {
-    Rules {
-        throttle: config.background_throttle,
-        limit: config.background_limit,
-        floor: config.background_floor,
-        processors: std::thread::available_parallelism().map_or(1, usize::from),
-        ..Rules::default()
-    }
-}
-
-fn sync_policy(fsync: Fsync) -> SyncPolicy {
-    match fsync {
-        Fsync::Always => SyncPolicy::Always,
-        Fsync::EverySecond => SyncPolicy::EverySec,
-        Fsync::No => SyncPolicy::No,
-    }
 }
 
 /// A connection as it was after its last batch of requests.
@@ -473,7 +358,7 @@ mod tests {
     #[test]
     fn a_password_fits_whole_or_not_at_all() {
         let server = server_and_store("requirepass hush").0;
-        assert!(!server.users.is_open());
+        assert!(!server.accounts.users().is_open());
         assert!(accepts(&server, b"default", b"hush"));
         for wrong in ["", "hus", "hush ", "Hush", "hushhush"] {
             assert!(!accepts(&server, b"default", wrong.as_bytes()), "{wrong}");
@@ -484,7 +369,7 @@ mod tests {
     #[test]
     fn without_a_password_the_default_user_may_come_with_any() {
         let server = server();
-        assert!(server.users.is_open());
+        assert!(server.accounts.users().is_open());
         assert!(accepts(&server, b"default", b"anything"));
         assert!(!accepts(&server, b"other", b"anything"));
         set(&server, "requirepass", "new").unwrap();

@@ -5,346 +5,338 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Server;
 use super::operate::{int, millis, node_or_nil};
-use super::removal_loss::RemovalLoss;
+use super::removal_loss::{RemovalLoss, removal_loss};
 use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::{ClusterView, Membership, Subject};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
-use crate::node::{LayoutError, Wish};
+use crate::node::{LayoutError, Node, Wish};
 use crate::resp::Reply;
 use crate::ring::Layout;
 
-impl Server {
-    pub(super) fn answer_of_layout(&self, asked: &OfLayout) -> Result<Reply, String> {
-        let error = |why: LayoutError| format!("ERR {why}");
-        let node = self.node();
-        match asked {
-            OfLayout::Show => Ok(self.layout()),
-            OfLayout::Plan(change) => self.plan(change.as_ref()),
-            OfLayout::Transfers => Ok(self.transfers()),
-            OfLayout::Change(change, commits) => {
-                let before = node.coordinator.view.load_full();
-                let done = node.layout.wish(&self.wish(change)?, *commits);
-                if let Some(RemovalLoss {
-                    at_risk: at_risk @ 1..,
-                    lost,
-                    ..
-                }) = self.removal_loss(&before, &node.membership())
-                {
-                    tracing::warn!(
-                        "Acknowledged writes of {at_risk} partitions may be lost with the removed nodes; {lost} have no other copy"
-                    );
-                }
-                done.map(|()| Reply::ok()).map_err(error)
-            }
-            OfLayout::Commit => node.layout.commit(&[]).map(|()| Reply::ok()).map_err(error),
-            OfLayout::Revert => node.layout.revert().map(|()| Reply::ok()).map_err(error),
-        }
-    }
+pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, String> {
+    let error = |why: LayoutError| format!("ERR {why}");
 
-    /// Resolves the node names of a layout edit to ids.
-    fn wish(&self, change: &LayoutEdit) -> Result<Wish, String> {
-        let members = self.node().membership();
-        let id = |called: &String| {
-            let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
-            let found = members
-                .present()
-                .find(|member| is(&member.id, &member.name));
-            found
-                .map(|member| member.id)
-                .ok_or_else(|| format!("ERR there is no node {called}"))
-        };
-        Ok(match change {
-            LayoutEdit::Join { node, weight, zone } => Wish::Join {
-                node: id(node)?,
-                weight: *weight,
-                zone: zone.clone(),
-            },
-            LayoutEdit::Zone { node, zone } => Wish::Zone {
-                node: id(node)?,
-                zone: zone.clone(),
-            },
-            LayoutEdit::Leave(node) => Wish::Leave(id(node)?),
-            LayoutEdit::Remove(nodes) => {
-                Wish::RemoveAll(nodes.iter().map(id).collect::<Result<_, _>>()?)
-            }
-            LayoutEdit::Replace { gone, by } => Wish::Replace {
-                gone: id(gone)?,
-                by: id(by)?,
-            },
-            LayoutEdit::Replicas { replicas, db: None } => {
-                Wish::Replicas(replicas.unwrap_or_default())
-            }
-            LayoutEdit::Replicas { db: Some(db), .. }
-                if u16::from(db.0) >= self.node().options().databases =>
+    match asked {
+        OfLayout::Show => Ok(layout(node)),
+        OfLayout::Plan(change) => plan(node, change.as_ref()),
+        OfLayout::Transfers => Ok(transfers(node)),
+        OfLayout::Change(change, commits) => {
+            let before = node.coordinator.view.load_full();
+            let done = node.layout.wish(&resolve_names(node, change)?, *commits);
+            if let Some(RemovalLoss {
+                at_risk: at_risk @ 1..,
+                lost,
+                ..
+            }) = removal_loss(node, &before, &node.membership())
             {
-                return Err(DB_OUT_OF_RANGE.into());
+                tracing::warn!(
+                    "Acknowledged writes of {at_risk} partitions may be lost with the removed nodes; {lost} have no other copy"
+                );
             }
-            LayoutEdit::Replicas {
-                replicas,
-                db: Some(db),
-            } => Wish::ReplicasOf(*db, *replicas),
-        })
-    }
-
-    /// The layout in force, that on its way, and what is staged.
-    fn layout(&self) -> Reply {
-        let members = self.node().membership();
-        let view = self.node().coordinator.view.load_full();
-        let settled = members.settled();
-        let nodes = members.present().map(|member| {
-            let (place, share) = (settled.member(member.id), settled.share(member.id));
-            Reply::map([
-                ("node", node_or_nil(&view, Some(member.id))),
-                ("state", Reply::bulk_static(members.state_of(member).word())),
-                ("live", Reply::Bool(view.is_live(member.id))),
-                (
-                    "zone",
-                    place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone())),
-                ),
-                (
-                    "weight",
-                    place.map_or(Reply::Nil, |place| int(place.weight.into())),
-                ),
-                ("owned", int(share.owned)),
-                ("coordinated", int(view.led_by(member.id) as u64)),
-            ])
-        });
-        Reply::map([
-            ("version", int(settled.version())),
-            ("hash", Reply::bulk(format!("{:032x}", settled.hash()))),
-            ("replicas", int(settled.replicas().all().into())),
-            (
-                "database-replicas",
-                Reply::bulk(settled.replicas().own_text()),
-            ),
-            ("partitions", int(settled.partitions().count().into())),
-            ("nodes", Reply::array(nodes)),
-            (
-                "staged",
-                Reply::array(
-                    members
-                        .staged()
-                        .into_iter()
-                        .map(|subject| staged(&members, &view, subject)),
-                ),
-            ),
-            ("change", self.change(&members, &view)),
-        ])
-    }
-
-    /// The change on its way: nil if there is none.
-    fn change(&self, members: &Membership, view: &ClusterView) -> Reply {
-        if members.layouts.change().is_none() {
-            return Reply::Nil;
+            done.map(|()| Reply::ok()).map_err(error)
         }
-        let (next, changing) = (members.latest(), members.changing().len());
-        let waits = members
-            .waits_for()
-            .into_iter()
-            .map(|id| node_or_nil(view, Some(id)));
-        Reply::map([
-            ("version", int(next.version())),
-            ("hash", Reply::bulk(format!("{:032x}", next.hash()))),
-            ("partitions", int(changing as u64)),
-            ("done", int((changing - members.left().len()) as u64)),
-            ("waits-for", Reply::array(waits)),
-        ])
+        OfLayout::Commit => node.layout.commit(&[]).map(|()| Reply::ok()).map_err(error),
+        OfLayout::Revert => node.layout.revert().map(|()| Reply::ok()).map_err(error),
     }
+}
 
-    /// The data that `change` would move. Without one: the data that the change in progress or the
-    /// staged changes move.
-    fn plan(&self, change: Option<&LayoutEdit>) -> Result<Reply, String> {
-        let view = self.node().coordinator.view.load_full();
-        let (members, subjects) = match change {
-            Some(change) => self
-                .node()
-                .layout
-                .suppose(&self.wish(change)?)
-                .map_err(|why| format!("ERR {why}"))?,
-            None => {
-                let members = self.node().membership();
-                let staged = members.staged();
-                (members, staged)
-            }
-        };
-        let next = match members.layouts.change() {
-            Some(_) if change.is_none() => members.latest(),
-            _ => members.planned(&subjects).into(),
-        };
-        // Before what is only supposed comes what is on its way.
-        let settled = if change.is_some() {
-            members.latest()
-        } else {
-            members.settled()
-        };
-        let moves = settled.moves(&next);
-        let least = next.least_moves(&settled);
-        let bytes = self.bytes_of(&settled, &next);
-        let ids: BTreeSet<NodeId> = settled
-            .members()
-            .iter()
-            .chain(next.members())
+/// Resolves the node names of a layout edit to ids.
+fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<Wish, String> {
+    let members = node.membership();
+    let id = |called: &String| {
+        let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
+        let found = members
+            .present()
+            .find(|member| is(&member.id, &member.name));
+        found
             .map(|member| member.id)
-            .collect();
-        let nodes = ids.into_iter().map(|id| {
-            let owned = |layout: &Layout| layout.share(id).owned;
-            Reply::map([
-                ("node", node_or_nil(&view, Some(id))),
-                ("partitions", int(owned(&settled))),
-                ("partitions-then", int(owned(&next))),
-                ("bytes", int(bytes.owned(&settled, id))),
-                ("bytes-then", int(bytes.owned(&next, id))),
-            ])
-        });
-        let mut ways: BTreeMap<(Option<NodeId>, NodeId), (u64, u64)> = BTreeMap::new();
-        for one in &moves {
-            let (count, size) = ways.entry((one.from, one.to)).or_default();
-            (*count, *size) = (*count + 1, *size + bytes.of(one.db));
+            .ok_or_else(|| format!("ERR there is no node {called}"))
+    };
+    Ok(match change {
+        LayoutEdit::Join { node, weight, zone } => Wish::Join {
+            node: id(node)?,
+            weight: *weight,
+            zone: zone.clone(),
+        },
+        LayoutEdit::Zone { node, zone } => Wish::Zone {
+            node: id(node)?,
+            zone: zone.clone(),
+        },
+        LayoutEdit::Leave(node) => Wish::Leave(id(node)?),
+        LayoutEdit::Remove(nodes) => {
+            Wish::RemoveAll(nodes.iter().map(id).collect::<Result<_, _>>()?)
         }
-        let ways = ways.into_iter().map(|((from, to), (count, size))| {
-            Reply::map([
-                ("from", node_or_nil(&view, from)),
-                ("to", node_or_nil(&view, Some(to))),
-                ("partitions", int(count)),
-                ("bytes", int(size)),
-            ])
-        });
-        let [at_risk, lost, down] = match self.removal_loss(&view, &members) {
-            Some(loss) => [
-                int(loss.at_risk),
-                int(loss.lost),
-                Reply::array(loss.down.into_iter().map(Reply::bulk)),
-            ],
-            None => [Reply::Nil, Reply::Nil, Reply::Nil],
-        };
-        let changes = subjects
-            .into_iter()
-            .map(|subject| staged(&members, &view, subject));
-        Ok(Reply::map([
-            ("version", int(next.version())),
-            ("changes", Reply::array(changes)),
-            ("nodes", Reply::array(nodes)),
-            ("moves", Reply::array(ways)),
-            ("partitions-moved", int(moves.len() as u64)),
-            ("least-possible", int(least)),
-            (
-                "bytes-moved",
-                int(moves.iter().map(|one| bytes.of(one.db)).sum()),
-            ),
-            ("partitions-at-risk", at_risk),
-            ("partitions-lost", lost),
-            ("also-down", down),
-        ]))
-    }
+        LayoutEdit::Replace { gone, by } => Wish::Replace {
+            gone: id(gone)?,
+            by: id(by)?,
+        },
+        LayoutEdit::Replicas { replicas, db: None } => Wish::Replicas(replicas.unwrap_or_default()),
+        LayoutEdit::Replicas { db: Some(db), .. }
+            if u16::from(db.0) >= node.options().databases =>
+        {
+            return Err(DB_OUT_OF_RANGE.into());
+        }
+        LayoutEdit::Replicas {
+            replicas,
+            db: Some(db),
+        } => Wish::ReplicasOf(*db, *replicas),
+    })
+}
 
-    /// The progress of each future owner, and how much this node has pulled.
-    fn transfers(&self) -> Reply {
-        let node = self.node();
-        let members = node.membership();
-        let view = node.coordinator.view.load_full();
-        let own = node.layout.transfer();
-        let took = node
-            .layout
-            .pulling_for()
-            .unwrap_or_default()
-            .as_secs_f64()
-            .max(0.001);
-        let (gains, settled, latest) = (members.gains(), members.settled(), members.latest());
-        let bytes = self.bytes_of(&settled, &latest);
-        let moves = settled.moves(&latest);
-        let mut sum = 0;
-        let mut longest = Some(Duration::ZERO);
-        let nodes = gains.iter().map(|(id, (due, held))| {
-            let all: u64 = moves
-                .iter()
-                .filter(|one| one.to == *id)
-                .map(|one| bytes.of(one.db))
-                .sum();
-            let left = all * (due - held) as u64 / (*due).max(1) as u64;
-            // Of itself this node knows it exactly.
-            let pulled = if *id == node.me {
-                own.brought.bytes
-            } else {
-                all - left
-            };
-            let (rate, eta) = if held < due {
-                (pulled as f64 / took, node.layout.time_left((*due, *held)))
-            } else {
-                (0.0, None)
-            };
-            sum += rate as u64;
-            longest = if held < due {
-                longest.and_then(|longest| Some(longest.max(eta?)))
-            } else {
-                longest
-            };
-            Reply::map([
-                ("node", node_or_nil(&view, Some(*id))),
-                ("partitions", int(*due as u64)),
-                ("done", int(*held as u64)),
-                ("bytes-left", int(left)),
-                ("bytes-per-second", int(rate as u64)),
-                ("eta-ms", eta.map_or(Reply::Nil, millis)),
-            ])
-        });
-        let nodes = Reply::array(nodes);
+/// The layout in force, that on its way, and what is staged.
+fn layout(node: &Node) -> Reply {
+    let members = node.membership();
+    let view = node.coordinator.view.load_full();
+    let settled = members.settled();
+    let nodes = members.present().map(|member| {
+        let (place, share) = (settled.member(member.id), settled.share(member.id));
         Reply::map([
-            ("change", self.change(&members, &view)),
-            ("nodes", nodes),
-            ("pulled-for", int(own.version)),
-            ("pulled-partitions", int(own.partitions as u64)),
-            ("pulled-rows", int(own.brought.rows)),
-            ("pulled-bytes", int(own.brought.bytes)),
-            ("bytes-per-second", int(sum)),
+            ("node", node_or_nil(&view, Some(member.id))),
+            ("state", Reply::bulk_static(members.state_of(member).word())),
+            ("live", Reply::Bool(view.is_live(member.id))),
             (
-                "eta-ms",
-                longest
-                    .filter(|longest| !longest.is_zero())
-                    .map_or(Reply::Nil, millis),
+                "zone",
+                place.map_or(Reply::Nil, |place| Reply::bulk(place.zone.clone())),
             ),
+            (
+                "weight",
+                place.map_or(Reply::Nil, |place| int(place.weight.into())),
+            ),
+            ("owned", int(share.owned)),
+            ("coordinated", int(view.led_by(member.id) as u64)),
         ])
-    }
+    });
+    Reply::map([
+        ("version", int(settled.version())),
+        ("hash", Reply::bulk(format!("{:032x}", settled.hash()))),
+        ("replicas", int(settled.replicas().all().into())),
+        (
+            "database-replicas",
+            Reply::bulk(settled.replicas().own_text()),
+        ),
+        ("partitions", int(settled.partitions().count().into())),
+        ("nodes", Reply::array(nodes)),
+        (
+            "staged",
+            Reply::array(
+                members
+                    .staged()
+                    .into_iter()
+                    .map(|subject| staged(&members, &view, subject)),
+            ),
+        ),
+        ("change", change_in_progress(&members, &view)),
+    ])
+}
 
-    /// Partitions that this node has still to pull, and how long that will take if it goes on as it did.
-    pub(super) fn to_take_over(&self) -> (u64, Option<Duration>) {
-        let node = self.node();
-        let (due, held) = node
-            .membership()
-            .gains()
-            .get(&node.me)
-            .copied()
-            .unwrap_or_default();
-        ((due - held) as u64, node.layout.time_left((due, held)))
+/// The change on its way: nil if there is none.
+fn change_in_progress(members: &Membership, view: &ClusterView) -> Reply {
+    if members.layouts.change().is_none() {
+        return Reply::Nil;
     }
+    let (next, changing) = (members.latest(), members.changing().len());
+    let waits = members
+        .waits_for()
+        .into_iter()
+        .map(|id| node_or_nil(view, Some(id)));
+    Reply::map([
+        ("version", int(next.version())),
+        ("hash", Reply::bulk(format!("{:032x}", next.hash()))),
+        ("partitions", int(changing as u64)),
+        ("done", int((changing - members.left().len()) as u64)),
+        ("waits-for", Reply::array(waits)),
+    ])
+}
 
-    /// What moves when one of these layouts gives way to the other: what this node stores, dealt out to databases by their
-    /// keys, and to partitions evenly.
-    fn bytes_of(&self, settled: &Layout, next: &Layout) -> Bytes {
-        let (node, kinds) = (self.node(), settled.kinds(next).collect::<Vec<_>>());
-        let kind_of = |db: Db| Some(db).filter(|db| kinds.contains(&Some(*db)));
-        let mut held: BTreeMap<Option<Db>, (BTreeSet<Partition>, u64)> = BTreeMap::new();
-        for region in node.replica().regions() {
-            let (partitions, keys) = held.entry(kind_of(region.db)).or_default();
-            partitions.insert(region.partition);
-            *keys += node.replica().tally(region).keys;
+/// The data that `change` would move. Without one: the data that the change in progress or the
+/// staged changes move.
+fn plan(node: &Node, change: Option<&LayoutEdit>) -> Result<Reply, String> {
+    let view = node.coordinator.view.load_full();
+    let (members, subjects) = match change {
+        Some(change) => node
+            .layout
+            .suppose(&resolve_names(node, change)?)
+            .map_err(|why| format!("ERR {why}"))?,
+        None => {
+            let members = node.membership();
+            let staged = members.staged();
+            (members, staged)
         }
-        let (all, stored) = (
-            held.values().map(|(_, keys)| keys).sum::<u64>(),
-            node.replica().store().usage().disk_bytes,
-        );
-        let each = |partitions: &BTreeSet<Partition>, keys: u64| {
-            (u128::from(stored) * u128::from(keys) / u128::from(all.max(1))) as u64
-                / partitions.len().max(1) as u64
-        };
-        Bytes(
-            held.iter()
-                .map(|(db, (partitions, keys))| (*db, each(partitions, *keys)))
-                .collect(),
-        )
+    };
+    let next = match members.layouts.change() {
+        Some(_) if change.is_none() => members.latest(),
+        _ => members.planned(&subjects).into(),
+    };
+    // Before what is only supposed comes what is on its way.
+    let settled = if change.is_some() {
+        members.latest()
+    } else {
+        members.settled()
+    };
+    let moves = settled.moves(&next);
+    let least = next.least_moves(&settled);
+    let bytes = bytes_of(node, &settled, &next);
+    let ids: BTreeSet<NodeId> = settled
+        .members()
+        .iter()
+        .chain(next.members())
+        .map(|member| member.id)
+        .collect();
+    let nodes = ids.into_iter().map(|id| {
+        let owned = |layout: &Layout| layout.share(id).owned;
+        Reply::map([
+            ("node", node_or_nil(&view, Some(id))),
+            ("partitions", int(owned(&settled))),
+            ("partitions-then", int(owned(&next))),
+            ("bytes", int(bytes.owned(&settled, id))),
+            ("bytes-then", int(bytes.owned(&next, id))),
+        ])
+    });
+    let mut ways: BTreeMap<(Option<NodeId>, NodeId), (u64, u64)> = BTreeMap::new();
+    for one in &moves {
+        let (count, size) = ways.entry((one.from, one.to)).or_default();
+        (*count, *size) = (*count + 1, *size + bytes.of(one.db));
     }
+    let ways = ways.into_iter().map(|((from, to), (count, size))| {
+        Reply::map([
+            ("from", node_or_nil(&view, from)),
+            ("to", node_or_nil(&view, Some(to))),
+            ("partitions", int(count)),
+            ("bytes", int(size)),
+        ])
+    });
+    let [at_risk, lost, down] = match removal_loss(node, &view, &members) {
+        Some(loss) => [
+            int(loss.at_risk),
+            int(loss.lost),
+            Reply::array(loss.down.into_iter().map(Reply::bulk)),
+        ],
+        None => [Reply::Nil, Reply::Nil, Reply::Nil],
+    };
+    let changes = subjects
+        .into_iter()
+        .map(|subject| staged(&members, &view, subject));
+    Ok(Reply::map([
+        ("version", int(next.version())),
+        ("changes", Reply::array(changes)),
+        ("nodes", Reply::array(nodes)),
+        ("moves", Reply::array(ways)),
+        ("partitions-moved", int(moves.len() as u64)),
+        ("least-possible", int(least)),
+        (
+            "bytes-moved",
+            int(moves.iter().map(|one| bytes.of(one.db)).sum()),
+        ),
+        ("partitions-at-risk", at_risk),
+        ("partitions-lost", lost),
+        ("also-down", down),
+    ]))
+}
+
+/// The progress of each future owner, and how much this node has pulled.
+fn transfers(node: &Node) -> Reply {
+    let members = node.membership();
+    let view = node.coordinator.view.load_full();
+    let own = node.layout.transfer();
+    let took = node
+        .layout
+        .pulling_for()
+        .unwrap_or_default()
+        .as_secs_f64()
+        .max(0.001);
+    let (gains, settled, latest) = (members.gains(), members.settled(), members.latest());
+    let bytes = bytes_of(node, &settled, &latest);
+    let moves = settled.moves(&latest);
+    let mut sum = 0;
+    let mut longest = Some(Duration::ZERO);
+    let nodes = gains.iter().map(|(id, (due, held))| {
+        let all: u64 = moves
+            .iter()
+            .filter(|one| one.to == *id)
+            .map(|one| bytes.of(one.db))
+            .sum();
+        let left = all * (due - held) as u64 / (*due).max(1) as u64;
+        // Of itself this node knows it exactly.
+        let pulled = if *id == node.me {
+            own.brought.bytes
+        } else {
+            all - left
+        };
+        let (rate, eta) = if held < due {
+            (pulled as f64 / took, node.layout.time_left((*due, *held)))
+        } else {
+            (0.0, None)
+        };
+        sum += rate as u64;
+        longest = if held < due {
+            longest.and_then(|longest| Some(longest.max(eta?)))
+        } else {
+            longest
+        };
+        Reply::map([
+            ("node", node_or_nil(&view, Some(*id))),
+            ("partitions", int(*due as u64)),
+            ("done", int(*held as u64)),
+            ("bytes-left", int(left)),
+            ("bytes-per-second", int(rate as u64)),
+            ("eta-ms", eta.map_or(Reply::Nil, millis)),
+        ])
+    });
+    let nodes = Reply::array(nodes);
+    Reply::map([
+        ("change", change_in_progress(&members, &view)),
+        ("nodes", nodes),
+        ("pulled-for", int(own.version)),
+        ("pulled-partitions", int(own.partitions as u64)),
+        ("pulled-rows", int(own.brought.rows)),
+        ("pulled-bytes", int(own.brought.bytes)),
+        ("bytes-per-second", int(sum)),
+        (
+            "eta-ms",
+            longest
+                .filter(|longest| !longest.is_zero())
+                .map_or(Reply::Nil, millis),
+        ),
+    ])
+}
+
+/// Partitions that this node has still to pull, and how long that will take if it goes on as it did.
+pub(super) fn to_take_over(node: &Node) -> (u64, Option<Duration>) {
+    let (due, held) = node
+        .membership()
+        .gains()
+        .get(&node.me)
+        .copied()
+        .unwrap_or_default();
+    ((due - held) as u64, node.layout.time_left((due, held)))
+}
+
+/// What moves when one of these layouts gives way to the other: what this node stores, dealt out to databases by their
+/// keys, and to partitions evenly.
+fn bytes_of(node: &Node, settled: &Layout, next: &Layout) -> Bytes {
+    let kinds: Vec<_> = settled.kinds(next).collect();
+    let kind_of = |db: Db| Some(db).filter(|db| kinds.contains(&Some(*db)));
+    let mut held: BTreeMap<Option<Db>, (BTreeSet<Partition>, u64)> = BTreeMap::new();
+    for region in node.replica().regions() {
+        let (partitions, keys) = held.entry(kind_of(region.db)).or_default();
+        partitions.insert(region.partition);
+        *keys += node.replica().tally(region).keys;
+    }
+    let (all, stored) = (
+        held.values().map(|(_, keys)| keys).sum::<u64>(),
+        node.replica().store().usage().disk_bytes,
+    );
+    let each = |partitions: &BTreeSet<Partition>, keys: u64| {
+        (u128::from(stored) * u128::from(keys) / u128::from(all.max(1))) as u64
+            / partitions.len().max(1) as u64
+    };
+    Bytes(
+        held.iter()
+            .map(|(db, (partitions, keys))| (*db, each(partitions, *keys)))
+            .collect(),
+    )
 }
 
 /// About how many bytes a region has, by the databases that have the same owners.

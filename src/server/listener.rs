@@ -14,6 +14,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Server;
 use super::starting::LOADING;
+use crate::base::timeouts::server::{
+    ACCEPT_BACKOFF, CLIENT_SLOT_WAIT, CLOSING_IDLE_TIMEOUT, CLOSING_TIMEOUT,
+};
 use crate::commands::Session;
 use crate::commands::acl::Credential;
 use crate::commands::core::session::ClientMode;
@@ -97,13 +100,13 @@ impl Server {
                 Some(Ok((stream, peer))) => line.push_back(Newcomer {
                     stream,
                     peer,
-                    until: Instant::now() + LEAVING,
+                    until: Instant::now() + CLIENT_SLOT_WAIT,
                     place: SENT_AWAY.try_acquire().ok(),
                 }),
                 Some(Err(error)) => {
                     // Out of descriptors, most likely: others must leave first.
                     tracing::warn!("a client could not be accepted: {error}");
-                    sleep(Duration::from_millis(100)).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
                 None => {}
             }
@@ -131,7 +134,7 @@ impl Server {
     pub(super) fn is_protected_from(&self, peer: SocketAddr) -> bool {
         !peer.ip().to_canonical().is_loopback()
             && self.settings.config().protected_mode
-            && self.users.is_open()
+            && self.accounts.users().is_open()
     }
 
     fn admit(self: Arc<Self>, stream: Stream, peer: Option<SocketAddr>, port: ClientPort) {
@@ -146,15 +149,15 @@ impl Server {
             if limit < config.maxclients as usize {
                 tracing::warn!("A client is refused: maxmemory leaves room for {limit} clients");
             }
-            return self.turn_away(stream, tls, TOO_MANY);
+            return self.reject(stream, tls, TOO_MANY);
         }
         let is_early = self.is_starting();
         if is_sentinel && is_early {
-            return self.turn_away(stream, tls, LOADING);
+            return self.reject(stream, tls, LOADING);
         }
         if peer.is_some_and(|peer| self.is_protected_from(peer)) {
             // A node that starts may yet learn of a password.
-            return self.turn_away(stream, tls, if is_early { LOADING } else { PROTECTED });
+            return self.reject(stream, tls, if is_early { LOADING } else { PROTECTED });
         }
         let laddr = if let Ok(socket) = stream.socket() {
             let _ = socket.set_nodelay(true);
@@ -173,7 +176,7 @@ impl Server {
             self.clients.next_id(),
             peer.map_or_else(|| laddr.clone(), |peer| peer.to_string()),
             laddr,
-            self.users.is_open(),
+            self.accounts.users().is_open(),
         );
         session.early = is_early.then(|| (session.user.clone(), Credential::Nothing));
         session.mode = mode;
@@ -202,7 +205,7 @@ impl Server {
             && !session.is_sentinel
             && let Some(name) = stream.common_name()
         {
-            self.log_in_by_certificate(session, &name);
+            self.logins.log_in_by_certificate(session, &name);
         }
         Some(stream)
     }
@@ -240,7 +243,7 @@ impl Server {
         met.ok()
     }
 
-    fn turn_away(self: Arc<Self>, stream: Stream, tls: Requirement, why: &str) {
+    fn reject(self: Arc<Self>, stream: Stream, tls: Requirement, why: &str) {
         let why = format!("-{why}\r\n").into_bytes();
         self.stats.here().rejected_connections.add(1);
         // They do not count as clients, and each has a file open: in a crowd the others are gone at once.
@@ -253,11 +256,13 @@ impl Server {
             return;
         };
         tokio::spawn(async move {
-            let Ok(Some(mut stream)) = timeout(MOMENT, self.handshake(stream, tls)).await else {
+            let Ok(Some(mut stream)) =
+                timeout(CLOSING_IDLE_TIMEOUT, self.handshake(stream, tls)).await
+            else {
                 return;
             };
             let _ = stream.write_all(&why).await;
-            let _ = timeout(MOMENT, see_out(&mut stream)).await;
+            let _ = timeout(CLOSING_IDLE_TIMEOUT, close_and_drain(&mut stream)).await;
             drop(place);
         });
     }
@@ -266,22 +271,15 @@ impl Server {
 /// Limits how many connections wait for room, or are drained after their refusal, at a time.
 static SENT_AWAY: Semaphore = Semaphore::const_new(32);
 
-/// How long it takes at most to notice that a client has left.
-const LEAVING: Duration = Duration::from_millis(20);
-
-/// How long a client that is sent away may take to leave, or to send more.
-const MOMENT: Duration = Duration::from_secs(1);
-/// How long it may go on sending in all. One that never reads would keep its connection for ever.
-const LINGER: Duration = Duration::from_secs(10);
-
 /// Ends a connection from this side. What its client still sends is read: else the kernel would reset the connection, and a
 /// client that is writing would never read why.
-pub(super) async fn see_out(stream: &mut Stream) {
+pub(super) async fn close_and_drain(stream: &mut Stream) {
     let _ = stream.shutdown().await;
     let mut rest = vec![0; 16 * 1024];
-    let reading =
-        async { while let Ok(Ok(1..)) = timeout(MOMENT, stream.read(&mut rest)).await {} };
-    let _ = timeout(LINGER, reading).await;
+    let reading = async {
+        while let Ok(Ok(1..)) = timeout(CLOSING_IDLE_TIMEOUT, stream.read(&mut rest)).await {}
+    };
+    let _ = timeout(CLOSING_TIMEOUT, reading).await;
 }
 
 /// A client that has been silent for `interval` is asked three times whether it is there, and has vanished after twice

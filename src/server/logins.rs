@@ -11,12 +11,14 @@ use quick_cache::unsync::Cache;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::Server;
+use super::clients::Clients;
 use super::starting::LOADING;
+use super::users::Accounts;
+use crate::base::timeouts::server::LOGIN_GRACE;
 use crate::commands::acl::{Credential, Denial, DenialReason, PasswordHash};
-use crate::commands::core::host::Host;
 use crate::commands::node::connection::WRONG_PASSWORD;
 use crate::commands::{Call, CommandError, Session};
+use crate::config::Settings;
 
 /// Failed logins of one host as one user that cost nothing. Each further one adds [`DELAY_STEP`] to every login of that
 /// host as that user, right or wrong: else a reply that does not come at once would be as good as a refusal.
@@ -29,12 +31,10 @@ const MAX_GUESSERS: usize = 4096;
 /// The log hears of failures once in this time.
 const LOGGED_EVERY: Duration = Duration::from_secs(10);
 
-/// Every connection has this long for its login, however many there are: a pool opens thousands at once.
-const GRACE: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Failed logins, and the connections that have not logged in yet.
-pub(super) struct Logins {
+pub(super) struct LoginLimits {
     /// By host and user: how many failed, and when the last one did.
     failures: Mutex<Cache<u128, (u32, Instant)>>,
     /// When the log last heard of a failure, and how many there were since.
@@ -43,9 +43,9 @@ pub(super) struct Logins {
     pending: Mutex<BTreeMap<u64, Instant>>,
 }
 
-impl Logins {
-    pub fn new() -> Logins {
-        Logins {
+impl LoginLimits {
+    pub fn new() -> LoginLimits {
+        LoginLimits {
             failures: Mutex::new(Cache::new(MAX_GUESSERS)),
             logged: Mutex::default(),
             pending: Mutex::default(),
@@ -94,7 +94,11 @@ impl Logins {
         let pending = self.pending.lock();
         let surplus = pending.len().saturating_sub(most);
         let is_overdue = |(at, (_, since)): &(usize, (&u64, &Instant))| {
-            let allowed = if *at < surplus { Some(GRACE) } else { timeout };
+            let allowed = if *at < surplus {
+                Some(LOGIN_GRACE)
+            } else {
+                timeout
+            };
             allowed.is_some_and(|allowed| since.elapsed() >= allowed)
         };
         pending
@@ -106,7 +110,32 @@ impl Logins {
     }
 }
 
-impl Server {
+/// Logs clients in, and closes the connections that take too long.
+pub struct Logins {
+    settings: Arc<Settings>,
+    clients: Arc<Clients>,
+    accounts: Arc<Accounts>,
+    limits: LoginLimits,
+}
+
+impl Logins {
+    pub(super) fn new(
+        settings: &Arc<Settings>,
+        clients: &Arc<Clients>,
+        accounts: &Arc<Accounts>,
+    ) -> Self {
+        Self {
+            settings: settings.clone(),
+            clients: clients.clone(),
+            accounts: accounts.clone(),
+            limits: LoginLimits::new(),
+        }
+    }
+
+    pub(super) fn limits(&self) -> &LoginLimits {
+        &self.limits
+    }
+
     /// `AUTH` and `HELLO … AUTH`.
     pub(super) fn log_in(
         &self,
@@ -126,9 +155,9 @@ impl Server {
                 set.map(|it| PasswordHash::of(it.as_str().as_bytes())),
             )
         } else {
-            session.log_in(&self.users, user, credential)
+            session.log_in(self.accounts.users(), user, credential)
         };
-        session.delay = self.logins.note(&session.addr, user, !accepted);
+        session.delay = self.limits.note(&session.addr, user, !accepted);
         match (accepted, &mut session.early) {
             (true, None) => {}
             (true, Some(early)) => *early = (Bytes::copy_from_slice(user), credential),
@@ -136,14 +165,14 @@ impl Server {
             (false, Some(_)) => return Err(LOADING.into()),
             (false, None) => {
                 let denial = Denial::of(DenialReason::Auth, call.arg(0));
-                self.log_denial(
+                self.accounts.log_denial(
                     session,
                     user,
                     &call.spec.full_name(),
                     &denial,
                     session.context(),
                 );
-                self.logins.log_failure(&session.addr);
+                self.limits.log_failure(&session.addr);
                 return Err(WRONG_PASSWORD.into());
             }
         }
@@ -152,11 +181,11 @@ impl Server {
 
     /// `tls-auth-clients-user`. A client whose certificate names no user that is on stays `default`, as in Redis.
     pub(super) fn log_in_by_certificate(&self, session: &mut Session, name: &[u8]) {
-        let accepted = session.log_in(&self.users, name, Credential::Certificate);
+        let accepted = session.log_in(self.accounts.users(), name, Credential::Certificate);
         if let Some(early) = &mut session.early {
             *early = (Bytes::copy_from_slice(name), Credential::Certificate);
         } else if !accepted {
-            self.log_denial(
+            self.accounts.log_denial(
                 session,
                 name,
                 "",
@@ -169,17 +198,17 @@ impl Server {
     /// Ends connections that do not log in, for as long as the node runs.
     pub async fn watch_logins(self: Arc<Self>) {
         loop {
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
             let config = self.settings.config();
             let overdue = self
-                .logins
+                .limits
                 .overdue(config.login_timeout, config.maxclients_unauthenticated);
             if !overdue.is_empty() {
                 let count = overdue.len();
                 tracing::info!(
                     "{count} connections closed without a login: login-timeout, maxclients-unauthenticated"
                 );
-                self.kill(&overdue);
+                self.clients.kill(&overdue);
             }
         }
     }
@@ -193,7 +222,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn guessing_slows_down_one_host_for_one_user_until_it_stops() {
-        let logins = Logins::new();
+        let logins = LoginLimits::new();
         let delays: Vec<_> = (0..100)
             .map(|port| logins.note(&format!("10.0.0.1:{port}"), b"app", true))
             .collect();
@@ -216,12 +245,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn in_a_crowd_the_oldest_go_but_each_has_a_moment() {
-        let logins = Logins::new();
+        let logins = LoginLimits::new();
         let timeout = Some(Duration::from_secs(60));
         (1..=5).for_each(|id| logins.set_pending(id, true));
         logins.set_pending(2, false);
         assert!(logins.overdue(timeout, 2).is_empty());
-        advance(GRACE).await;
+        advance(LOGIN_GRACE).await;
         assert_eq!(logins.overdue(timeout, 2), [1, 3]);
         advance(Duration::from_secs(60)).await;
         assert_eq!(

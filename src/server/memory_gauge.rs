@@ -1,4 +1,4 @@
-//! The measures by which the [headroom](crate::base::headroom) goes: cheap enough to be asked for every batch of requests.
+//! The measures by which the [headroom](crate::memory) goes: cheap enough to be asked for every batch of requests.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use std::time::Instant;
 use tikv_jemalloc_ctl::thread::{ThreadLocal, allocatedp, deallocatedp};
 
 use super::observe::system;
-use crate::base::headroom::{HEADROOM, MemoryGauge};
+use crate::memory::{HEADROOM, MemoryGauge};
 
 /// Those of this process.
 pub(super) const GAUGE: MemoryGauge = MemoryGauge {

@@ -11,6 +11,8 @@
 //! `shared_state` keeps users, settings and numbers of subscribers equal on all nodes.
 //! [`follow`] and `migrate` send data to Redis servers.
 //!
+//! [`Server`] consists of parts with private state. Each part receives only the parts that it uses, never the server.
+//!
 //! Deliberately absent: anything about data. What a command does to keys is the coordinator's business.
 
 mod access;
@@ -30,10 +32,11 @@ mod layouts;
 pub mod listener;
 mod logins;
 mod memory_gauge;
-pub mod memory_shares;
+pub mod memory_watch;
 mod migrate;
 pub mod observe;
 mod operate;
+mod pause;
 pub mod pubsub;
 pub mod readiness;
 mod removal_loss;
@@ -43,6 +46,7 @@ mod scrub;
 mod sentinel;
 mod shared_state;
 pub mod slots;
+mod spreading;
 pub mod starting;
 #[cfg(test)]
 mod testing;
@@ -50,33 +54,37 @@ pub mod tracking;
 pub mod users;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
-use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
-use crate::commands::acl::{DenialLog, Users};
-use crate::commands::core::host::Pause;
-use crate::config::{ClusterValues, Settings};
+use crate::config::Settings;
 use crate::node::{CurrentNode, Node};
 use crate::replication::tracking::TrackingTable;
 use crate::tls::Tls;
 
 use self::clients::Clients;
+use self::cluster_settings::ClusterSettings;
 use self::command_by_command::FallbackScripts;
+use self::handover::Handover;
 use self::logins::Logins;
 use self::observe::hot::HotKeys;
 use self::observe::key_costs::KeyCosts;
-use self::observe::sampler::Samples;
+use self::observe::sampler::Sampler;
 use self::observe::slow::SlowLog;
 use self::observe::spans::Spans;
 use self::observe::spikes::Spikes;
 use self::observe::stats::Stats;
+use self::pause::PauseGate;
 use self::pubsub::PubSub;
 use self::rename::Renames;
+use self::scrub::Scrubs;
+use self::sentinel::Sentinel;
+use self::shared_state::SharedState;
 use self::slots::Slots;
+use self::users::Accounts;
 
 /// Room on the disk of the data directory, in bytes; 0 before the first look.
 #[derive(Debug, Clone, Default)]
@@ -92,71 +100,46 @@ pub struct DiskSpace {
 /// What all connections of a node share.
 pub struct Server {
     /// The current node, which can be replaced while the server runs.
-    pub current: CurrentNode,
-    /// Its settings.
-    pub settings: Arc<Settings>,
-    /// What was set for the whole cluster. It is locked during any change of settings, so that changes apply in order.
-    cluster_values: Mutex<ClusterValues>,
+    current: CurrentNode,
+    settings: Arc<Settings>,
+    cluster_settings: Arc<ClusterSettings>,
+    shared: Arc<SharedState>,
     /// The names given by `rename-command`; `None` if no command is renamed.
-    pub renames: Option<Renames>,
-    /// Its certificates.
-    pub tls: Arc<Tls>,
-    /// The connected clients.
-    pub clients: Clients,
-    /// The users and their rights.
-    users: Users,
-    /// Wakes blocked clients when users change.
-    users_changed: watch::Sender<()>,
-    /// Held while a change of users is on its way to the other nodes.
-    spreading: tokio::sync::Mutex<()>,
-    /// What users were refused.
-    denials: DenialLog,
-    logins: Logins,
+    renames: Option<Renames>,
+    tls: Arc<Tls>,
+    clients: Arc<Clients>,
+    accounts: Arc<Accounts>,
+    logins: Arc<Logins>,
+    pause: Arc<PauseGate>,
     /// Connections that `MIGRATE` keeps.
     migrate_links: migrate::LinkPool,
-    /// The subscriptions.
-    pub pubsub: Arc<PubSub>,
+    pubsub: Arc<PubSub>,
     /// The clients that cache, and their keys.
     tracking: Arc<TrackingTable>,
-    /// What the scripts that run command by command share.
     fallback_scripts: FallbackScripts,
-    /// Activity counters.
-    pub stats: Stats,
-    /// The slow log.
-    pub slow: SlowLog,
-    /// Which keys are used most.
-    pub hot: HotKeys,
-    /// What `HOTKEYS` measures.
+    stats: Stats,
+    slow: Arc<SlowLog>,
+    hot: HotKeys,
     key_costs: KeyCosts,
-    /// Traces for the OpenTelemetry collector.
-    pub spans: Spans,
-    /// The spikes that `LATENCY` shows.
-    pub spikes: Spikes,
-    /// Figures that are sampled once a second.
-    pub samples: Mutex<Samples>,
-    /// The disk as it was last looked at.
+    spans: Arc<Spans>,
+    spikes: Arc<Spikes>,
+    sampler: Sampler,
+    /// The latest measurement of disk space.
     disk: Mutex<DiskSpace>,
-    /// The state of scrubs.
-    pub scrubs: scrub::Scrubs,
-    /// When it started.
-    pub started: Instant,
-    /// 40 hex digits, other ones after each start.
-    pub run_id: String,
+    scrubs: Arc<Scrubs>,
+    sentinel: Arc<Sentinel>,
+    slots: Arc<Slots>,
+    handover: Handover,
+    started: Instant,
+    /// 40 hex digits, which change with each start.
+    run_id: String,
     /// Notified to stop the node.
-    pub shutdown: Arc<Notify>,
-    /// Recent assignments of slots to nodes.
-    slots: Slots,
-    /// The number of the shutdown notice. It is a timestamp, because client libraries heed each
-    /// number only once.
-    pub last_notice: AtomicU64,
-    /// Whether its node is not there yet.
+    shutdown: Arc<Notify>,
+    /// Whether the node is still loading its data or joining its cluster.
     starting: AtomicBool,
-    /// Why it cannot join, or link to a member.
-    pub link_failures: Arc<readiness::LinkFailures>,
-    /// Whether it is to stop without waiting for anybody.
-    pub hurried: AtomicBool,
-    /// What CLIENT PAUSE asked for.
-    pub pause: ArcSwapOption<Pause>,
+    /// Notified when `starting` is cleared.
+    opened: Notify,
+    link_failures: Arc<readiness::LinkFailures>,
 }
 
 impl Server {
@@ -168,70 +151,121 @@ impl Server {
         renames: Option<Renames>,
     ) -> Arc<Server> {
         let pubsub = Arc::new(PubSub::new(settings.clone()));
-        host::configure(&current.load(), &settings.config());
+        cluster_settings::configure(&current.load(), &settings.config());
         current.load().coordinator.set_audience(pubsub.clone());
         let tracking = current.load().coordinator.tracking.table();
-        let spikes = Spikes::default();
+        let spikes = Arc::new(Spikes::default());
         spikes.set_threshold(settings.config().latency_threshold_ms);
+        let slow = Arc::new(SlowLog::new(&settings.config()));
+        let spans = Arc::new(Spans::new(&settings.config()));
+        let (clients, pause) = (Arc::default(), Arc::default());
+        let accounts = Arc::new(Accounts::new(&current, &settings, &clients, &pubsub));
+        let cluster_settings =
+            ClusterSettings::new(&current, &settings, &slow, &spans, &spikes).into();
+        let shared = SharedState::new(&current, &accounts, &cluster_settings, &pubsub, &pause);
         let server = Arc::new(Server {
-            users: Users::new(
-                current.load().coordinator.env.random(),
-                users::requirepass(&settings.config()),
-            ),
-            users_changed: watch::Sender::new(()),
-            spreading: tokio::sync::Mutex::new(()),
-            denials: DenialLog::default(),
-            logins: Logins::new(),
-            migrate_links: migrate::LinkPool::default(),
-            spikes,
-            pubsub,
-            tracking,
+            shared: Arc::new(shared),
+            logins: Arc::new(Logins::new(&settings, &clients, &accounts)),
+            sampler: Sampler::new(&current),
+            scrubs: Arc::new(Scrubs::new(&current, &settings)),
+            sentinel: Arc::new(Sentinel::new(&current, &settings, &pubsub)),
+            slots: Arc::new(Slots::new(&current, &clients)),
+            handover: Handover::new(&current, &settings, &clients),
             current,
-            slow: SlowLog::new(&settings.config()),
-            hot: HotKeys::default(),
-            key_costs: KeyCosts::default(),
-            spans: Spans::new(&settings.config()),
             settings,
-            cluster_values: Mutex::default(),
+            cluster_settings,
             renames,
             tls: Arc::default(),
-            clients: Clients::default(),
+            clients,
+            accounts,
+            pause,
+            migrate_links: migrate::LinkPool::default(),
+            pubsub,
+            tracking,
             fallback_scripts: FallbackScripts::default(),
             stats: Stats::new(),
-            samples: Mutex::new(Samples::new()),
+            slow,
+            hot: HotKeys::default(),
+            key_costs: KeyCosts::default(),
+            spans,
+            spikes,
             disk: Mutex::default(),
-            scrubs: scrub::Scrubs::default(),
             started: Instant::now(),
             run_id: run_id(),
             shutdown,
-            slots: Slots::default(),
-            last_notice: AtomicU64::new(0),
             starting: AtomicBool::new(false),
+            opened: Notify::new(),
             link_failures: Arc::default(),
-            hurried: AtomicBool::new(false),
-            pause: ArcSwapOption::empty(),
         });
-        server.speak_for(&server.node());
+        server.register_with(&server.node());
         server
     }
 
     /// Serves what `node` has from now on.
-    pub fn go_over_to(self: &Arc<Self>, node: Arc<Node>) {
-        host::configure(&node, &self.settings.config());
+    pub fn switch_to(self: &Arc<Self>, node: Arc<Node>) {
+        cluster_settings::configure(&node, &self.settings.config());
         node.coordinator.set_audience(self.pubsub.clone());
-        self.speak_for(&node);
+        self.register_with(&node);
         let (former, tracking) = (self.node(), node.coordinator.tracking.clone());
         self.current.replace(node);
         former.coordinator.tracking.set_table(Arc::default());
         tracking.set_table(self.tracking.clone());
-        self.apply_again();
+        self.cluster_settings.apply_again();
         // A store that failed may have lost some.
-        if let Err(error) = self.store_users(true) {
+        if let Err(error) = self.accounts.store_users(true) {
             tracing::warn!("the users could not be stored: {error}");
         }
         if !self.is_starting() {
-            self.store_settings(&self.cluster_values.lock());
+            self.cluster_settings.store_again();
         }
+    }
+
+    /// Starts the tasks that run from [`Server::open`] until the process ends.
+    pub fn spawn_background_tasks(self: &Arc<Self>) {
+        tokio::spawn(self.shared.clone().keep_equal());
+        tokio::spawn(self.clone().sample_loop());
+        tokio::spawn(self.clone().watch_memory());
+        tokio::spawn(self.slots.clone().watch_slots());
+        tokio::spawn(self.sentinel.clone().watch_master());
+        if let Some(collector) = self.settings.config().trace_collector.clone() {
+            tokio::spawn(self.spans.clone().export(self.current.clone(), collector));
+        }
+    }
+
+    pub fn current(&self) -> &CurrentNode {
+        &self.current
+    }
+
+    pub fn settings(&self) -> &Arc<Settings> {
+        &self.settings
+    }
+
+    pub fn shared(&self) -> &SharedState {
+        &self.shared
+    }
+
+    pub fn tls(&self) -> &Arc<Tls> {
+        &self.tls
+    }
+
+    pub fn logins(&self) -> &Arc<Logins> {
+        &self.logins
+    }
+
+    pub fn scrubs(&self) -> &Arc<Scrubs> {
+        &self.scrubs
+    }
+
+    pub fn handover(&self) -> &Handover {
+        &self.handover
+    }
+
+    pub fn link_failures(&self) -> &Arc<readiness::LinkFailures> {
+        &self.link_failures
+    }
+
+    pub fn client_register(&self) -> &Clients {
+        &self.clients
     }
 
     /// Records the latest measurement of disk space.

@@ -7,13 +7,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Server;
+use super::backup::{backup_list, backups};
+use super::layouts::answer_of_layout;
+use super::observe::hot::HotKeys;
+use super::observe::slow::SlowLog;
+use super::observe::system::now_ms;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::cluster::view::Standing;
 use crate::cluster::{ClusterView, Membership, Opinion, Placement};
-use crate::commands::core::host::Host;
 use crate::commands::dynamo::operate::{OperatorRequest, SyncScope};
 use crate::metrics::REPAIRED_ROWS;
-use crate::node::{BackupError, Unverified};
+use crate::node::{BackupError, Node, Unverified};
 use crate::replica::HintStats;
 use crate::replication::repair::throttle::Slice;
 use crate::replication::trace::shown;
@@ -30,294 +34,293 @@ impl Server {
                 .map(|()| Reply::ok())
                 .map_err(|why| format!("ERR {why}"))
         };
+        let (node, config) = (&self.node(), &self.settings.config());
         match asked {
-            OperatorRequest::Nodes => Ok(self.nodes()),
-            OperatorRequest::Hints => Ok(self.hints()),
-            OperatorRequest::Sync => Ok(self.sync_status()),
-            OperatorRequest::Terms(which) => self.terms(*which),
-            OperatorRequest::Scrub { now } => Ok(self.answer_scrub(*now)),
-            OperatorRequest::Hot => Ok(self.hot_keys()),
-            OperatorRequest::Slow(count) => Ok(self.slow_with_steps(*count)),
-            OperatorRequest::SyncOf(partition) => self.sync_of(*partition),
-            OperatorRequest::SyncNow(scope) => self.begin_sync(scope),
-            OperatorRequest::Backups => Ok(self.backups()),
+            OperatorRequest::Nodes => Ok(nodes(node)),
+            OperatorRequest::Hints => Ok(hints(node)),
+            OperatorRequest::Sync => Ok(sync_status(node)),
+            OperatorRequest::Terms(which) => terms(node, *which),
+            OperatorRequest::Scrub { now } => Ok(self.scrubs.answer_scrub(*now)),
+            OperatorRequest::Hot => Ok(hot_keys(&self.hot)),
+            OperatorRequest::Slow(count) => Ok(slow_with_steps(&self.slow, *count)),
+            OperatorRequest::SyncOf(partition) => sync_of(node, *partition),
+            OperatorRequest::SyncNow(scope) => begin_sync(node, scope),
+            OperatorRequest::Backups => Ok(backups(node, config)),
             OperatorRequest::Backup(name) => begun(self.begin_backup(name)),
-            OperatorRequest::BackupList { refresh } => Ok(self.backup_list(*refresh)),
+            OperatorRequest::BackupList { refresh } => Ok(backup_list(node, config, *refresh)),
             OperatorRequest::Restore(restore) => {
-                let config = self.settings.config().backup.clone();
-                begun(self.node().backups.begin_restore(restore.clone(), config))
+                let config = config.backup.clone();
+                begun(node.backups.begin_restore(restore.clone(), config))
             }
-            OperatorRequest::Layout(asked) => self.answer_of_layout(asked),
+            OperatorRequest::Layout(asked) => answer_of_layout(node, asked),
         }
     }
+}
 
-    pub(super) fn nodes(&self) -> Reply {
-        let view = self.node().coordinator.view.load_full();
-        let members = self.node().membership();
-        let opinions = self.node().liveness.opinions();
-        let opinion = |id| {
-            opinions
-                .iter()
-                .find(|(of, _)| *of == id)
-                .map(|(_, opinion)| opinion)
-        };
-        Reply::array(view.nodes.values().map(|standing| {
-            let id = standing.member.id;
-            let described = described(&view, &members, standing);
-            let believed = believed(&view, standing, opinion(id));
-            let own = self.known_of_itself(id == view.me);
-            let tls = standing
-                .member
-                .for_client(true)
-                .map(|member| ("tls-address", Reply::bulk(member.client_addr())));
-            Reply::map(
-                described
+pub(super) fn nodes(node: &Node) -> Reply {
+    let view = node.coordinator.view.load_full();
+    let members = node.membership();
+    let opinions = node.liveness.opinions();
+    let opinion = |id| {
+        opinions
+            .iter()
+            .find(|(of, _)| *of == id)
+            .map(|(_, opinion)| opinion)
+    };
+    Reply::array(view.nodes.values().map(|standing| {
+        let id = standing.member.id;
+        let described = described(&view, &members, standing);
+        let believed = believed(&view, standing, opinion(id));
+        let own = known_of_itself(node, id == view.me);
+        let tls = standing
+            .member
+            .for_client(true)
+            .map(|member| ("tls-address", Reply::bulk(member.client_addr())));
+        Reply::map(
+            described
+                .into_iter()
+                .chain(believed)
+                .chain(round_trip(node, id))
+                .chain(own)
+                .chain(tls),
+        )
+    }))
+}
+
+/// The fields that a node knows only about itself. For peers they are nil, or derived from
+/// their reports.
+fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
+    let bool_if = |known: bool, yes: bool| if known { Reply::Bool(yes) } else { Reply::Nil };
+
+    let (replica, ring) = (node.replica(), node.coordinator.view.load().ring.clone());
+    let hash = format!("{:032x}", ring.layout().hash());
+    [
+        (
+            "amnesiac",
+            bool_if(myself, replica.identity().is_amnesiac()),
+        ),
+        (
+            "sick",
+            bool_if(myself, replica.intake().check_healthy().is_err()),
+        ),
+        ("alone", bool_if(myself, node.members.is_lonely())),
+        (
+            "layout-hash",
+            if myself {
+                Reply::bulk(hash)
+            } else {
+                Reply::Nil
+            },
+        ),
+    ]
+}
+
+fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
+    let pace = node.coordinator.peer_latencies.of(id);
+    let same = !node.gossip.disputed().contains(&id);
+    [
+        ("mean-us", micros(pace.mean())),
+        ("p99-us", micros(pace.p99())),
+        ("same-layout", Reply::Bool(same)),
+    ]
+}
+
+/// The hints that this node keeps, by owner.
+fn hints(node: &Node) -> Reply {
+    let view = node.coordinator.view.load_full();
+    let stats = node.replica().hints().stats();
+    let sum = |of: fn(&HintStats) -> u64| int(stats.values().map(of).sum());
+    let now = now_ms();
+    let owners = stats.iter().map(|(owner, stats)| {
+        Reply::map([
+            ("node", node_or_nil(&view, Some(*owner))),
+            ("live", Reply::Bool(view.is_live(*owner))),
+            ("count", int(stats.count)),
+            ("bytes", int(stats.bytes)),
+            ("oldest-ms", age(stats.oldest_ms, now)),
+            ("skipped", int(stats.skipped)),
+        ])
+    });
+    let oldest = stats
+        .values()
+        .map(|stats| stats.oldest_ms)
+        .filter(|ms| *ms > 0)
+        .min()
+        .unwrap_or(0);
+    Reply::map([
+        ("count", sum(|stats| stats.count)),
+        ("bytes", sum(|stats| stats.bytes)),
+        ("oldest-ms", age(oldest, now)),
+        ("skipped", sum(|stats| stats.skipped)),
+        ("owners", Reply::array(owners)),
+    ])
+}
+
+fn sync_status(node: &Node) -> Reply {
+    let view = node.coordinator.view.load_full();
+    let (status, pairs) = (
+        node.sync_schedule.sync_status(),
+        node.sync_schedule.sync_pairs(),
+    );
+    let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
+    let running = status.running.map(|(peer, partitions)| {
+        Reply::map([
+            ("node", node_or_nil(&view, Some(peer))),
+            ("partitions", int(partitions as u64)),
+        ])
+    });
+    let repaired = REPAIRED_ROWS.all().map(|(cause, rows)| (cause, int(rows)));
+    Reply::map([
+        ("period-ms", millis(status.period)),
+        ("pairs", int(status.pairs as u64)),
+        ("overdue", int(status.overdue as u64)),
+        ("wanted", int(status.wanted as u64)),
+        ("oldest", pair_or_nil(&view, status.oldest)),
+        ("oldest-live", pair_or_nil(&view, status.oldest_live)),
+        ("running", running.unwrap_or(Reply::Nil)),
+        (
+            "nodes",
+            Reply::array(
+                peers
                     .into_iter()
-                    .chain(believed)
-                    .chain(self.round_trip(id))
-                    .chain(own)
-                    .chain(tls),
-            )
-        }))
-    }
-
-    /// The fields that a node knows only about itself. For peers they are nil, or derived from
-    /// their reports.
-    fn known_of_itself(&self, myself: bool) -> [(&'static str, Reply); 4] {
-        let bool_if = |known: bool, yes: bool| if known { Reply::Bool(yes) } else { Reply::Nil };
-        let node = self.node();
-        let (replica, ring) = (node.replica(), node.coordinator.view.load().ring.clone());
-        let hash = format!("{:032x}", ring.layout().hash());
-        [
-            (
-                "amnesiac",
-                bool_if(myself, replica.identity().is_amnesiac()),
+                    .map(|peer| verified_with(&view, peer, &pairs)),
             ),
-            (
-                "sick",
-                bool_if(myself, replica.intake().check_healthy().is_err()),
-            ),
-            ("alone", bool_if(myself, self.node().members.is_lonely())),
-            (
-                "layout-hash",
-                if myself {
-                    Reply::bulk(hash)
-                } else {
-                    Reply::Nil
-                },
-            ),
-        ]
-    }
+        ),
+        ("repaired", Reply::map(repaired)),
+        ("background", background_reply(node)),
+    ])
+}
 
-    fn round_trip(&self, id: NodeId) -> [(&'static str, Reply); 3] {
-        let pace = self.node().coordinator.peer_latencies.of(id);
-        let same = !self.node().gossip.disputed().contains(&id);
-        [
-            ("mean-us", micros(pace.mean())),
-            ("p99-us", micros(pace.p99())),
-            ("same-layout", Reply::Bool(same)),
-        ]
+/// When a partition of this node was compared with each of its other owners.
+fn sync_of(node: &Node, partition: Partition) -> Result<Reply, String> {
+    let view = node.coordinator.view.load_full();
+    if !view.owns(partition) {
+        return Err(format!("ERR this node owns no partition {}", partition.0));
     }
+    let pairs = node
+        .sync_schedule
+        .sync_pairs()
+        .into_iter()
+        .filter(|pair| pair.partition == partition);
+    Ok(Reply::array(
+        pairs.map(|pair| pair_or_nil(&view, Some(pair))),
+    ))
+}
 
-    /// The hints that this node keeps, by owner.
-    fn hints(&self) -> Reply {
-        let view = self.node().coordinator.view.load_full();
-        let stats = self.node().replica().hints().stats();
-        let sum = |of: fn(&HintStats) -> u64| int(stats.values().map(of).sum());
-        let now = self.now_ms();
-        let owners = stats.iter().map(|(owner, stats)| {
-            Reply::map([
-                ("node", node_or_nil(&view, Some(*owner))),
-                ("live", Reply::Bool(view.is_live(*owner))),
-                ("count", int(stats.count)),
-                ("bytes", int(stats.bytes)),
-                ("oldest-ms", age(stats.oldest_ms, now)),
-                ("skipped", int(stats.skipped)),
-            ])
-        });
-        let oldest = stats
-            .values()
-            .map(|stats| stats.oldest_ms)
-            .filter(|ms| *ms > 0)
-            .min()
-            .unwrap_or(0);
-        Reply::map([
-            ("count", sum(|stats| stats.count)),
-            ("bytes", sum(|stats| stats.bytes)),
-            ("oldest-ms", age(oldest, now)),
-            ("skipped", sum(|stats| stats.skipped)),
-            ("owners", Reply::array(owners)),
-        ])
-    }
-
-    fn sync_status(&self) -> Reply {
-        let view = self.node().coordinator.view.load_full();
-        let (status, pairs) = (
-            self.node().sync_schedule.sync_status(),
-            self.node().sync_schedule.sync_pairs(),
-        );
-        let peers: BTreeSet<NodeId> = pairs.iter().map(|pair| pair.peer).collect();
-        let running = status.running.map(|(peer, partitions)| {
-            Reply::map([
-                ("node", node_or_nil(&view, Some(peer))),
-                ("partitions", int(partitions as u64)),
-            ])
-        });
-        let repaired = REPAIRED_ROWS.all().map(|(cause, rows)| (cause, int(rows)));
-        Reply::map([
-            ("period-ms", millis(status.period)),
-            ("pairs", int(status.pairs as u64)),
-            ("overdue", int(status.overdue as u64)),
-            ("wanted", int(status.wanted as u64)),
-            ("oldest", pair_or_nil(&view, status.oldest)),
-            ("oldest-live", pair_or_nil(&view, status.oldest_live)),
-            ("running", running.unwrap_or(Reply::Nil)),
-            (
-                "nodes",
-                Reply::array(
-                    peers
-                        .into_iter()
-                        .map(|peer| verified_with(&view, peer, &pairs)),
-                ),
-            ),
-            ("repaired", Reply::map(repaired)),
-            ("background", self.background_reply()),
-        ])
-    }
-
-    /// When a partition of this node was compared with each of its other owners.
-    fn sync_of(&self, partition: Partition) -> Result<Reply, String> {
-        let view = self.node().coordinator.view.load_full();
-        if !view.owns(partition) {
+/// Answers how many pairs of a partition and another owner are to be compared now.
+fn begin_sync(node: &Node, scope: &SyncScope) -> Result<Reply, String> {
+    let view = node.coordinator.view.load_full();
+    let pairs = match scope {
+        SyncScope::All => node.sync_schedule.sync_now(None, None),
+        SyncScope::Partition(partition) if view.owns(*partition) => {
+            node.sync_schedule.sync_now(Some(*partition), None)
+        }
+        SyncScope::Partition(partition) => {
             return Err(format!("ERR this node owns no partition {}", partition.0));
         }
-        let pairs = self
-            .node()
-            .sync_schedule
-            .sync_pairs()
-            .into_iter()
-            .filter(|pair| pair.partition == partition);
-        Ok(Reply::array(
-            pairs.map(|pair| pair_or_nil(&view, Some(pair))),
-        ))
-    }
-
-    /// Answers how many pairs of a partition and another owner are to be compared now.
-    fn begin_sync(&self, scope: &SyncScope) -> Result<Reply, String> {
-        let view = self.node().coordinator.view.load_full();
-        let pairs = match scope {
-            SyncScope::All => self.node().sync_schedule.sync_now(None, None),
-            SyncScope::Partition(partition) if view.owns(*partition) => {
-                self.node().sync_schedule.sync_now(Some(*partition), None)
-            }
-            SyncScope::Partition(partition) => {
-                return Err(format!("ERR this node owns no partition {}", partition.0));
-            }
-            SyncScope::Node(called) => {
-                let is = |standing: &&Standing| {
-                    standing.member.name == *called || standing.member.id.to_string() == *called
-                };
-                let found = view
-                    .nodes
-                    .values()
-                    .find(is)
-                    .map(|standing| standing.member.id);
-                self.node().sync_schedule.sync_now(
-                    None,
-                    Some(found.ok_or_else(|| format!("ERR there is no node {called}"))?),
-                )
-            }
-        };
-        Ok(int(pairs as u64))
-    }
-
-    /// What background work may take, and what for.
-    fn background_reply(&self) -> Reply {
-        let throttle = &self.node().coordinator.throttle;
-        let Slice {
-            bytes_per_s,
-            reason,
-            foreground,
-            calm,
-            limit,
-        } = throttle.slice();
-        Reply::map([
-            ("bytes-per-second", int(bytes_per_s)),
-            ("reason", Reply::bulk_static(reason.name())),
-            ("foreground-p99-us", micros(foreground)),
-            ("calm-p99-us", micros(calm)),
-            ("limit-us", micros(limit)),
-            ("waited-ms", int(throttle.throttled().as_millis() as u64)),
-        ])
-    }
-
-    /// Keys with commands a second, the hottest first.
-    fn hot_keys(&self) -> Reply {
-        let hottest = self.hot.hottest(std::time::Instant::now());
-        Reply::array(
-            hottest
-                .into_iter()
-                .map(|(key, rate)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())])),
-        )
-    }
-
-    /// What the slow log has, latest first.
-    fn slow_with_steps(&self, count: usize) -> Reply {
-        Reply::array(self.slow.latest(count).into_iter().map(|entry| {
-            Reply::map([
-                ("id", int(entry.id)),
-                ("at", int(entry.at_s)),
-                ("took-us", int(entry.took_us)),
-                (
-                    "command",
-                    Reply::array(entry.args.into_iter().map(Reply::Bulk)),
-                ),
-                ("client", Reply::bulk(entry.addr)),
-                ("client-name", Reply::Bulk(entry.name)),
-                ("steps", shown(entry.steps)),
-            ])
-        }))
-    }
-
-    fn terms(&self, which: Option<Partition>) -> Result<Reply, String> {
-        let view = self.node().coordinator.view.load_full();
-        let partitions = view.ring.partitions();
-        if let Some(unknown) = which.filter(|at| at.0 >= partitions.count()) {
-            return Err(format!(
-                "ERR there is no partition {}: there are {}",
-                unknown.0,
-                partitions.count()
-            ));
+        SyncScope::Node(called) => {
+            let is = |standing: &&Standing| {
+                standing.member.name == *called || standing.member.id.to_string() == *called
+            };
+            let found = view
+                .nodes
+                .values()
+                .find(is)
+                .map(|standing| standing.member.id);
+            node.sync_schedule.sync_now(
+                None,
+                Some(found.ok_or_else(|| format!("ERR there is no node {called}"))?),
+            )
         }
-        let wanted = partitions
-            .iter()
-            .filter(|at| which.map_or(view.owns(*at), |which| which == *at));
-        Ok(Reply::array(wanted.map(|at| self.term_reply(&view, at))))
-    }
+    };
+    Ok(int(pairs as u64))
+}
 
-    fn term_reply(&self, view: &ClusterView, partition: Partition) -> Reply {
-        let term = Some(self.node().replica().terms().latest(partition))
-            .filter(|term| *term != Term::NONE);
-        let owners = view
-            .ring
-            .owners(partition)
-            .iter()
-            .map(|owner| node_or_nil(view, Some(*owner)));
-        Reply::map([
-            ("partition", Reply::Int(partition.0.into())),
-            ("owners", Reply::array(owners)),
-            (
-                "coordinator",
-                node_or_nil(view, view.coordinator(partition)),
-            ),
-            (
-                "settled",
-                Reply::Bool(self.node().coordinator.terms.is_authoritative(partition)),
-            ),
-            ("term", int(term.map_or(0, |term| term.number))),
-            ("claimed-by", node_or_nil(view, term.map(|term| term.node))),
-        ])
+/// What background work may take, and what for.
+fn background_reply(node: &Node) -> Reply {
+    let throttle = &node.coordinator.throttle;
+    let Slice {
+        bytes_per_s,
+        reason,
+        foreground,
+        calm,
+        limit,
+    } = throttle.slice();
+    Reply::map([
+        ("bytes-per-second", int(bytes_per_s)),
+        ("reason", Reply::bulk_static(reason.name())),
+        ("foreground-p99-us", micros(foreground)),
+        ("calm-p99-us", micros(calm)),
+        ("limit-us", micros(limit)),
+        ("waited-ms", int(throttle.throttled().as_millis() as u64)),
+    ])
+}
+
+fn terms(node: &Node, which: Option<Partition>) -> Result<Reply, String> {
+    let view = node.coordinator.view.load_full();
+    let partitions = view.ring.partitions();
+    if let Some(unknown) = which.filter(|at| at.0 >= partitions.count()) {
+        return Err(format!(
+            "ERR there is no partition {}: there are {}",
+            unknown.0,
+            partitions.count()
+        ));
     }
+    let wanted = partitions
+        .iter()
+        .filter(|at| which.map_or(view.owns(*at), |which| which == *at));
+    Ok(Reply::array(wanted.map(|at| term_reply(node, &view, at))))
+}
+
+fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
+    let term = Some(node.replica().terms().latest(partition)).filter(|term| *term != Term::NONE);
+    let owners = view
+        .ring
+        .owners(partition)
+        .iter()
+        .map(|owner| node_or_nil(view, Some(*owner)));
+    Reply::map([
+        ("partition", Reply::Int(partition.0.into())),
+        ("owners", Reply::array(owners)),
+        (
+            "coordinator",
+            node_or_nil(view, view.coordinator(partition)),
+        ),
+        (
+            "settled",
+            Reply::Bool(node.coordinator.terms.is_authoritative(partition)),
+        ),
+        ("term", int(term.map_or(0, |term| term.number))),
+        ("claimed-by", node_or_nil(view, term.map(|term| term.node))),
+    ])
+}
+
+/// What the slow log has, latest first.
+fn slow_with_steps(slow: &SlowLog, count: usize) -> Reply {
+    Reply::array(slow.latest(count).into_iter().map(|entry| {
+        Reply::map([
+            ("id", int(entry.id)),
+            ("at", int(entry.at_s)),
+            ("took-us", int(entry.took_us)),
+            (
+                "command",
+                Reply::array(entry.args.into_iter().map(Reply::Bulk)),
+            ),
+            ("client", Reply::bulk(entry.addr)),
+            ("client-name", Reply::Bulk(entry.name)),
+            ("steps", shown(entry.steps)),
+        ])
+    }))
+}
+
+/// Keys with commands a second, the hottest first.
+fn hot_keys(hot: &HotKeys) -> Reply {
+    let hottest = hot.hottest(std::time::Instant::now());
+    Reply::array(
+        hottest
+            .into_iter()
+            .map(|(key, rate)| Reply::array([Reply::Bulk(key), Reply::Double(rate.round())])),
+    )
 }
 
 /// A member as it describes itself, and what was decided about it.

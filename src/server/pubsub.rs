@@ -19,12 +19,12 @@ use tokio::sync::Notify;
 use super::clients::{Client, Unread};
 use super::observe::monitor;
 use crate::base::glob;
-use crate::base::headroom::{HEADROOM, STEP};
 use crate::base::id::Db;
 use crate::commands::core::session::{ClientMode, Subscription};
 use crate::commands::node::pubsub::{Listening, News};
 use crate::commands::{Call, Session};
 use crate::config::{OutputLimit, Settings};
+use crate::memory::{HEADROOM, STEP};
 use crate::peer::Topic;
 use crate::replication::pubsub::publish::Audience;
 use crate::replication::pubsub::subscriber_counts::{SubscriberCounts, topic};
@@ -293,12 +293,12 @@ impl Audience for PubSub {
             return 0;
         }
         let limit = self.limit();
-        let mut heard = 0;
+        let mut received = 0;
         for (pattern, inbox) in register.receivers(news).filter(|it| !it.1.is_sentinel) {
             inbox.put(message_of(news, pattern), &limit);
-            heard += 1;
+            received += 1;
         }
-        heard
+        received
     }
 
     fn listening(&self, asked: &Listening) -> Reply {
@@ -524,7 +524,7 @@ mod tests {
         }
 
         /// Last words of what a client has heard.
-        fn heard(&self, id: u64) -> Vec<String> {
+        fn received(&self, id: u64) -> Vec<String> {
             let inbox = self.pubsub.inbox(id).unwrap();
             let messages = inbox.take(usize::MAX);
             inbox.written();
@@ -566,11 +566,11 @@ mod tests {
             (3, 2, 1)
         );
         assert_eq!(
-            stage.heard(1),
+            stage.received(1),
             ["1", "1", "2", "3"],
             "once for each of its subscriptions that fit"
         );
-        assert_eq!(stage.heard(2), ["1", "2"]);
+        assert_eq!(stage.received(2), ["1", "2"]);
         assert!(
             stage
                 .pubsub
@@ -596,7 +596,11 @@ mod tests {
         };
         assert_eq!(stage.pubsub.hear(&news), 1);
         assert_eq!(
-            (stage.heard(1), stage.heard(2).len(), stage.heard(3).len()),
+            (
+                stage.received(1),
+                stage.received(2).len(),
+                stage.received(3).len()
+            ),
             (vec!["m".to_owned()], 0, 0)
         );
     }
@@ -626,7 +630,7 @@ mod tests {
         stage.subscribe(2, Subscription::Channel, "a");
         stage.say("a", "1");
         stage.say("a", "2");
-        stage.heard(2);
+        stage.received(2);
         std::thread::sleep(std::time::Duration::from_millis(2));
         stage.pubsub.check_limits();
         assert!(stage.is_killed(1) && !stage.is_killed(2));

@@ -1,8 +1,8 @@
 //! Which acknowledged writes may be lost when dead members are removed.
 
-use super::Server;
 use crate::base::id::{Db, NodeId, Region};
 use crate::cluster::{ClusterView, Member, Membership};
+use crate::node::Node;
 
 /// What a removal may cost, under this node's write quorums.
 #[derive(Default)]
@@ -15,38 +15,35 @@ pub(super) struct RemovalLoss {
     pub(super) down: Vec<String>,
 }
 
-impl Server {
-    /// The cost of going from the members of `view` to those of `after`; `None` if nobody is removed. Members that were
-    /// removed earlier count too, until their partitions have other owners.
-    pub(super) fn removal_loss(
-        &self,
-        view: &ClusterView,
-        after: &Membership,
-    ) -> Option<RemovalLoss> {
-        let is_removed = |id: &NodeId| !after.members.get(id).is_some_and(Member::is_present);
-        if !view.nodes.keys().any(is_removed) {
-            return None;
-        }
-        // An owner that has lost its disk may be waiting for the very members that are removed.
-        let has_no_copy = |id: &&NodeId| is_removed(id) || view.is_live(**id) && !view.counts(**id);
-        let node = self.node();
-        let mut loss = RemovalLoss::default();
-        for partition in view.ring.partitions().iter() {
-            let (mut at_risk, mut lost) = (false, false);
-            for db in (0..node.options().databases).map(|db| Db(db as u8)) {
-                let owners = view.ring.layout().owners_of(Region { db, partition });
-                if owners.iter().any(is_removed) {
-                    let quorum =
-                        usize::from(node.coordinator.quorums.write_of(db)).min(owners.len());
-                    at_risk |= owners.iter().filter(has_no_copy).count() >= quorum;
-                    lost |= owners.iter().all(is_removed);
-                }
-            }
-            loss.at_risk += u64::from(at_risk);
-            loss.lost += u64::from(lost);
-        }
-        let down = after.present().filter(|member| !view.is_live(member.id));
-        loss.down = down.map(|member| member.name.clone()).collect();
-        Some(loss)
+/// The cost of going from the members of `view` to those of `after`; `None` if nobody is removed. Members that were
+/// removed earlier count too, until their partitions have other owners.
+pub(super) fn removal_loss(
+    node: &Node,
+    view: &ClusterView,
+    after: &Membership,
+) -> Option<RemovalLoss> {
+    let is_removed = |id: &NodeId| !after.members.get(id).is_some_and(Member::is_present);
+    if !view.nodes.keys().any(is_removed) {
+        return None;
     }
+    // An owner that has lost its disk may be waiting for the very members that are removed.
+    let has_no_copy = |id: &&NodeId| is_removed(id) || view.is_live(**id) && !view.counts(**id);
+
+    let mut loss = RemovalLoss::default();
+    for partition in view.ring.partitions().iter() {
+        let (mut at_risk, mut lost) = (false, false);
+        for db in (0..node.options().databases).map(|db| Db(db as u8)) {
+            let owners = view.ring.layout().owners_of(Region { db, partition });
+            if owners.iter().any(is_removed) {
+                let quorum = usize::from(node.coordinator.quorums.write_of(db)).min(owners.len());
+                at_risk |= owners.iter().filter(has_no_copy).count() >= quorum;
+                lost |= owners.iter().all(is_removed);
+            }
+        }
+        loss.at_risk += u64::from(at_risk);
+        loss.lost += u64::from(lost);
+    }
+    let down = after.present().filter(|member| !view.is_live(member.id));
+    loss.down = down.map(|member| member.name.clone()).collect();
+    Some(loss)
 }

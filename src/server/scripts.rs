@@ -186,13 +186,13 @@ impl Calling {
     /// Finds the first key of a script that declares none; `None` if its first command has no key.
     /// If the script calls no command, `Err` holds its reply.
     fn first_key(&self, session: &Session) -> Result<Option<Bytes>, Reply> {
-        let mut looking = Looking {
+        let mut probe = FirstKeyProbe {
             session,
             read_only: self.read_only(),
             found: None,
         };
-        let reply = self.run_with(&mut looking, self.begin().0.clone());
-        looking.found.ok_or(reply)
+        let reply = self.run_with(&mut probe, self.begin().0.clone());
+        probe.found.ok_or(reply)
     }
 
     pub(super) fn run_with(&self, host: &mut dyn ScriptHost, overseer: Arc<dyn Overseer>) -> Reply {
@@ -297,13 +297,13 @@ impl Calling {
 }
 
 /// Ends a script at its first command, and keeps what key that is about.
-struct Looking<'a> {
+struct FirstKeyProbe<'a> {
     session: &'a Session,
     read_only: bool,
     found: Option<Option<Bytes>>,
 }
 
-impl ScriptHost for Looking<'_> {
+impl ScriptHost for FirstKeyProbe<'_> {
     fn call(&mut self, args: Arguments) -> Called {
         match verify(&args, self.read_only) {
             Ok(spec) => {

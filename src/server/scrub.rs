@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::Server;
+use super::observe::facts::flag;
+use crate::base::timeouts::server::SCRUB_FLUSH_TIMEOUT;
+use crate::config::Settings;
 use crate::env::blocking;
 use crate::metrics;
 use crate::model::Fault;
-use crate::node::{Node, StoreKept};
+use crate::node::{CurrentNode, Node, StoreKept};
 use crate::replica::Intake;
 use crate::replication::repair::large_values::ValueScope;
 use crate::resp::Reply;
@@ -22,15 +24,9 @@ use crate::storage::{Change, DamagedPart, FileCheck, Space};
 /// The key in [`Space::Node`] of the time from which the interval counts, so that restarts do not put a scrub off.
 const SINCE_KEY: &[u8] = b"scrubbed";
 /// How often to check whether there is work.
-const LOOK: Duration = Duration::from_millis(250);
-/// The longest wait for the write-ahead log to be flushed.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The first and the longest pause before a repair or a scrub that has failed is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-
-/// The state of scrubs. It outlives a store that is replaced.
-#[derive(Default)]
-pub struct Scrubs(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -57,21 +53,34 @@ impl State {
     }
 }
 
-impl Scrubs {
-    /// Records why a damaged store is not replaced. Returns whether it had no such reason before.
-    pub fn set_kept(&self, kept: Option<StoreKept>) -> bool {
-        std::mem::replace(&mut self.0.lock().kept, kept).is_none()
-    }
+/// The state of scrubs. It outlives a store that is replaced.
+pub struct Scrubs {
+    current: CurrentNode,
+    settings: Arc<Settings>,
+    state: Mutex<State>,
 }
 
-impl Server {
+impl Scrubs {
+    pub(super) fn new(current: &CurrentNode, settings: &Arc<Settings>) -> Self {
+        Self {
+            current: current.clone(),
+            settings: settings.clone(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Records why a damaged store is not replaced. Returns whether it had no such reason before.
+    pub fn set_kept(&self, kept: Option<StoreKept>) -> bool {
+        std::mem::replace(&mut self.state.lock().kept, kept).is_none()
+    }
+
     /// Runs scrubs for as long as the process does.
     pub async fn scrub_loop(self: Arc<Self>) {
-        let mut since_ms = interval_start(&self.node());
+        let mut since_ms = interval_start(&self.current.get());
         let mut not_before = Instant::now();
         loop {
-            sleep(LOOK).await;
-            let node = self.node();
+            sleep(CHECK_INTERVAL).await;
+            let node = self.current.get();
             let age = Duration::from_millis(node.coordinator.env.now_ms().saturating_sub(since_ms));
             let is_due = self
                 .settings
@@ -90,7 +99,7 @@ impl Server {
                     not_before = Instant::now() + RETRY.1;
                 }
             }
-            let mut state = self.scrubs.0.lock();
+            let mut state = self.state.lock();
             (state.is_running, state.ended, state.error) = (false, totals(), error);
         }
     }
@@ -99,16 +108,16 @@ impl Server {
     pub async fn repair_loop(self: Arc<Self>) {
         let (mut pause, mut last) = (RETRY.0, Instant::now());
         loop {
-            sleep(LOOK).await;
-            let node = self.node();
+            sleep(CHECK_INTERVAL).await;
+            let node = self.current.get();
             let damaged = damaged_values(&node);
-            if !damaged.is_subset(&self.scrubs.0.lock().unrepaired) {
+            if !damaged.is_subset(&self.state.lock().unrepaired) {
                 pause = RETRY.0;
             } else if damaged.is_empty() || last.elapsed() < pause {
                 continue;
             }
             let repaired = node.coordinator.check_values(ValueScope::Damaged).await;
-            self.scrubs.0.lock().unrepaired = repaired.unwrap_or_else(|fault| {
+            self.state.lock().unrepaired = repaired.unwrap_or_else(|fault| {
                 tracing::debug!(%fault, "damaged values were not repaired");
                 damaged
             });
@@ -120,7 +129,7 @@ impl Server {
     }
 
     fn begin_scrub(&self, is_due: bool) -> bool {
-        let mut state = self.scrubs.0.lock();
+        let mut state = self.state.lock();
         if std::mem::take(&mut state.is_wanted) || is_due {
             (state.is_running, state.began, state.error) = (true, totals(), None);
         }
@@ -136,7 +145,7 @@ impl Server {
         }
         node.coordinator.check_values(ValueScope::All).await?;
         // The repair loop now looks at the register once more, and takes out what was replaced.
-        self.scrubs.0.lock().unrepaired.clear();
+        self.state.lock().unrepaired.clear();
         Ok(())
     }
 
@@ -171,12 +180,12 @@ impl Server {
 
     /// `DYNAMO.SCRUB [NOW]`.
     pub(super) fn answer_scrub(&self, now: bool) -> Reply {
-        let mut state = self.scrubs.0.lock();
+        let mut state = self.state.lock();
         if now {
             state.is_wanted = true;
             return Reply::ok();
         }
-        let node = self.node();
+        let node = self.current.get();
         let damage = node.replica().damage();
         let until = if state.is_running {
             totals()
@@ -198,10 +207,10 @@ impl Server {
 
     /// Lines of `INFO`.
     pub(super) fn damage_facts(&self) -> [(&'static str, String); 5] {
-        let (state, node) = (self.scrubs.0.lock(), self.node());
+        let (state, node) = (self.state.lock(), self.current.get());
         let damage = node.replica().damage();
         let (parts, kept) = (damage.parts(), state.kept.as_ref());
-        let flag = |is_so: bool| u8::from(is_so).to_string();
+
         [
             ("scrubbing", flag(state.is_busy(parts.keys()))),
             ("damaged", parts.len().to_string()),
@@ -235,8 +244,8 @@ async fn flush_wal(node: &Node) {
     let (store, began) = (node.replica().store().clone(), Instant::now());
     let flush = move || {
         store.begin_flush();
-        while store.usage().flushes_pending > 0 && began.elapsed() < FLUSH_TIMEOUT {
-            std::thread::sleep(LOOK / 10);
+        while store.usage().flushes_pending > 0 && began.elapsed() < SCRUB_FLUSH_TIMEOUT {
+            std::thread::sleep(CHECK_INTERVAL / 10);
         }
     };
     blocking(&*node.coordinator.env, flush).await;

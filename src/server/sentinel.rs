@@ -10,18 +10,39 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Server;
+use super::pubsub::PubSub;
 use crate::cluster::{ClusterView, Member};
 use crate::commands::Session;
 use crate::commands::core::facts::{SentinelFacts, SentinelNode};
+use crate::config::Settings;
+use crate::node::CurrentNode;
 
 /// How often to check for another master.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-impl Server {
+/// Chooses the master that Sentinel clients use.
+pub(super) struct Sentinel {
+    current: CurrentNode,
+    settings: Arc<Settings>,
+    pubsub: Arc<PubSub>,
+}
+
+impl Sentinel {
+    pub(super) fn new(
+        current: &CurrentNode,
+        settings: &Arc<Settings>,
+        pubsub: &Arc<PubSub>,
+    ) -> Self {
+        Self {
+            current: current.clone(),
+            settings: settings.clone(),
+            pubsub: pubsub.clone(),
+        }
+    }
+
     /// The cluster as a Sentinel client sees it.
-    pub(super) fn sentinel_facts(&self, session: &Session) -> SentinelFacts {
-        let (config, node) = (self.settings.config(), self.node());
+    pub(super) fn facts(&self, session: &Session) -> SentinelFacts {
+        let (config, node) = (self.settings.config(), self.current.get());
         let view = node.coordinator.view.load();
         let master = self.master(&view, session.tls).map(|member| member.id);
         // Members do not announce their Sentinel port. It is taken to lie as far from their client port as here.
@@ -70,7 +91,8 @@ impl Server {
                     Reverse(member.name.clone()),
                 )
             })?;
-        self.node()
+        self.current
+            .get()
             .coordinator
             .reaches_a_write_quorum()
             .then_some(member)
@@ -82,7 +104,7 @@ impl Server {
         // A view that is held would keep a change of layout waiting.
         let mut seen = std::sync::Weak::new();
         loop {
-            let view = self.node().coordinator.view.load_full();
+            let view = self.current.get().coordinator.view.load_full();
             if !std::mem::replace(&mut seen, Arc::downgrade(&view)).ptr_eq(&seen) {
                 for (tls, former) in &mut named {
                     if let Some(new) = self.master(&view, *tls)
@@ -94,7 +116,7 @@ impl Server {
                 }
             }
             drop(view);
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 

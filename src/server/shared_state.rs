@@ -10,11 +10,16 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, FutureExt, join_all, ready};
 use tokio::time::{sleep, timeout};
 
-use super::Server;
+use super::cluster_settings::ClusterSettings;
+use super::observe::system::now_ms;
+use super::pause::PauseGate;
+use super::pubsub::PubSub;
+use super::spreading::{ask_peers, sharing_peers};
+use super::users::Accounts;
 use crate::base::id::NodeId;
-use crate::cluster::SHARED_STATE;
-use crate::commands::core::host::{Host, Pause, PauseScope};
-use crate::peer::{Request, Response, ServerRequest};
+use crate::commands::core::host::{Pause, PauseScope};
+use crate::node::CurrentNode;
+use crate::peer::{Response, ServerRequest};
 use crate::replication::Started;
 use crate::replication::pubsub::publish::Audience;
 use crate::resp::Reply;
@@ -31,47 +36,72 @@ pub(super) enum SharedChange {
     Pause,
 }
 
-impl Server {
-    /// Reads what this node has stored. Call it before [`Server::go_over_to`], which hands the settings to the node.
-    pub fn read_shared_state(&self, store: &dyn Store) -> Result<(), StoreError> {
-        self.read_settings(store)?;
-        self.read_users(store)
+/// Exchanges the shared state with the peers.
+pub struct SharedState {
+    current: CurrentNode,
+    accounts: Arc<Accounts>,
+    cluster_settings: Arc<ClusterSettings>,
+    pubsub: Arc<PubSub>,
+    pause: Arc<PauseGate>,
+}
+
+impl SharedState {
+    pub(super) fn new(
+        current: &CurrentNode,
+        accounts: &Arc<Accounts>,
+        cluster_settings: &Arc<ClusterSettings>,
+        pubsub: &Arc<PubSub>,
+        pause: &Arc<PauseGate>,
+    ) -> Self {
+        Self {
+            current: current.clone(),
+            accounts: accounts.clone(),
+            cluster_settings: cluster_settings.clone(),
+            pubsub: pubsub.clone(),
+            pause: pause.clone(),
+        }
+    }
+
+    /// Reads what this node has stored. Call it before [`super::Server::switch_to`], which hands the settings to the node.
+    pub fn read(&self, store: &dyn Store) -> Result<(), StoreError> {
+        self.cluster_settings.read_settings(store)?;
+        self.accounts.read_users(store)
     }
 
     /// Before the node serves: asks the others, then applies what was edited in its files.
-    pub async fn take_up_shared_state(
-        self: &Arc<Self>,
-        store: &dyn Store,
-    ) -> Result<(), StoreError> {
+    pub async fn take_up(&self, store: &dyn Store) -> Result<(), StoreError> {
         let (users, ..) = tokio::join!(
-            self.take_up_users(store),
-            self.take_up_settings(),
+            self.accounts.take_up_users(store),
+            self.cluster_settings.take_up_settings(),
             self.send_subscribers(),
-            self.ask_peers(ServerRequest::SendSubscribers),
+            ask_peers(&self.current, ServerRequest::SendSubscribers),
         );
         users
     }
 
     /// Compares with the other nodes for as long as this one runs.
-    pub async fn keep_shared_state_equal(self: Arc<Self>) {
-        tokio::spawn(self.clone().keep_users_equal());
+    pub async fn keep_equal(self: Arc<Self>) {
+        tokio::spawn(self.accounts.clone().keep_users_equal());
         loop {
             sleep(COMPARE_EVERY).await;
             self.pubsub
                 .subscribers()
-                .prune(&self.node().coordinator.view.load());
-            tokio::join!(self.exchange_settings(Vec::new()), self.send_subscribers());
+                .prune(&self.current.get().coordinator.view.load());
+            tokio::join!(
+                self.cluster_settings.exchange_settings(Vec::new()),
+                self.send_subscribers()
+            );
         }
     }
 
     /// Holds back a reply until the live peers have what its command has changed.
     pub(super) fn after_sharing(self: &Arc<Self>, change: SharedChange, reply: Reply) -> Started {
-        let (server, node) = (self.clone(), self.node());
+        let (this, node) = (self.clone(), self.current.get());
         if node.coordinator.view.load().is_alone() && !matches!(change, SharedChange::Settings) {
             return Started::Done(reply.into());
         }
         Started::Later(node.coordinator.detached(async move {
-            server.share(change).await;
+            this.share(change).await;
             reply.into()
         }))
     }
@@ -79,21 +109,24 @@ impl Server {
     /// Sends a change to the live peers.
     pub(super) async fn share(&self, change: SharedChange) {
         match change {
-            SharedChange::Settings => self.spread_settings().await,
+            SharedChange::Settings => self.cluster_settings.spread_settings().await,
             SharedChange::Subscribers => self.send_subscribers().await,
             SharedChange::Pause => self.send_pause().await,
         }
     }
 
     /// Does what a peer asks. Requests take effect before this returns, and so in their order.
-    pub(super) fn answer_server(
+    pub(super) fn answer(
         self: Arc<Self>,
         from: NodeId,
         request: ServerRequest,
     ) -> BoxFuture<'static, Response> {
         match request {
             ServerRequest::Settings { records, digest } => {
-                return self.answer_settings(records, digest);
+                return self
+                    .cluster_settings
+                    .clone()
+                    .answer_settings(records, digest);
             }
             ServerRequest::Subscribers { update } => {
                 let follows_on = self.pubsub.subscribers().receive(from, update);
@@ -106,59 +139,39 @@ impl Server {
                 });
             }
             ServerRequest::Monitored { lines } => self.pubsub.show_of_peer(&lines),
-            ServerRequest::Pause { ms, only_writes } => self.pause(Some(Pause {
-                until_ms: self.now_ms().saturating_add(ms),
+            ServerRequest::Pause { ms, only_writes } => self.pause.set(Some(Pause {
+                until_ms: now_ms().saturating_add(ms),
                 holds: if only_writes {
                     PauseScope::Writes
                 } else {
                     PauseScope::Most
                 },
             })),
-            ServerRequest::Unpause => self.pause(None),
+            ServerRequest::Unpause => self.pause.set(None),
         }
         ready(Response::Done).boxed()
     }
 
-    /// The answers of the live peers that answer in time.
-    pub(super) async fn ask_peers(&self, request: ServerRequest) -> Vec<Response> {
-        let request = Request::Server(request);
-        let calls = self.sharing_peers().into_iter().map(|peer| {
-            let node = self.node();
-            timeout(
-                node.options().peer_timeout,
-                node.coordinator.env.call(peer, &request),
-            )
-        });
-        let answers = join_all(calls).await;
-        answers.into_iter().flatten().flatten().collect()
-    }
-
     /// Brings the live peers up to date with this node's subscribers and monitors.
     pub(super) async fn send_subscribers(&self) {
-        let peers = self.sharing_peers().into_iter();
+        let peers = sharing_peers(&self.current).into_iter();
         join_all(peers.map(|peer| self.send_subscribers_to(peer))).await;
     }
 
     async fn send_subscribers_to(&self, peer: NodeId) {
-        let env = self.node().coordinator.env.clone();
-        let time_limit = self.node().options().peer_timeout;
+        let env = self.current.get().coordinator.env.clone();
+        let time_limit = self.current.get().options().peer_timeout;
         let _ = timeout(time_limit, self.pubsub.subscribers().send(&*env, peer)).await;
     }
 
     async fn send_pause(&self) {
-        let request = match self.pause.load_full() {
+        let request = match self.pause.latest() {
             Some(pause) => ServerRequest::Pause {
-                ms: pause.until_ms.saturating_sub(self.now_ms()),
+                ms: pause.until_ms.saturating_sub(now_ms()),
                 only_writes: pause.holds == PauseScope::Writes,
             },
             None => ServerRequest::Unpause,
         };
-        self.ask_peers(request).await;
-    }
-
-    fn sharing_peers(&self) -> Vec<NodeId> {
-        let (view, mut peers) = (self.node().coordinator.view.load_full(), self.live_peers());
-        peers.retain(|peer| view.can(*peer, SHARED_STATE));
-        peers
+        ask_peers(&self.current, request).await;
     }
 }

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Server;
+use super::clients::Clients;
 use super::observe::facts;
+use super::observe::system::now_ms;
 use crate::commands::Session;
 use crate::commands::core::facts::ClusterFacts;
-use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Notices};
 use crate::commands::node::cluster_moves::notice;
-use crate::node::Node;
+use crate::node::{CurrentNode, Node};
 use crate::resp::Reply;
 
 /// How many are kept: a client that was told of an older one gets a `MOVED`.
@@ -26,16 +26,28 @@ const KEPT: usize = 16;
 /// How long nodes may take one after the other to see the same change, in milliseconds.
 const SAME_MS: u64 = 10_000;
 /// How often to fetch the current node again, which may have been replaced.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Recent assignments of slots to nodes, the current one last.
-#[derive(Default)]
-pub(super) struct Slots(Mutex<VecDeque<Arc<ClusterFacts>>>);
+/// Follows the assignment of slots to nodes.
+pub(super) struct Slots {
+    current: CurrentNode,
+    clients: Arc<Clients>,
+    /// Recent assignments of slots to nodes, the current one last.
+    recent: Mutex<VecDeque<Arc<ClusterFacts>>>,
+}
 
 impl Slots {
+    pub(super) fn new(current: &CurrentNode, clients: &Arc<Clients>) -> Self {
+        Self {
+            current: current.clone(),
+            clients: clients.clone(),
+            recent: Mutex::default(),
+        }
+    }
+
     /// Records the current slot map, and returns whether it has changed.
     pub fn note(&self, node: &Node) -> bool {
-        let mut kept = self.0.lock();
+        let mut kept = self.recent.lock();
         if kept
             .back()
             .is_some_and(|latest| latest.hash == node.coordinator.view.load().slots.hash)
@@ -51,27 +63,25 @@ impl Slots {
 
     /// The slot map with this `hash`, and the current one.
     fn since(&self, hash: u64) -> Option<(Arc<ClusterFacts>, Arc<ClusterFacts>)> {
-        let kept = self.0.lock();
+        let kept = self.recent.lock();
         let known = kept.iter().rev().find(|facts| facts.hash == hash)?;
         Some((known.clone(), kept.back()?.clone()))
     }
-}
 
-impl Server {
     /// Wakes the clients that asked for notices whenever slots move.
     pub async fn watch_slots(self: Arc<Self>) {
         loop {
-            let moved = self.node().coordinator.slots_moved.clone();
-            let _ = timeout(LOOK, moved.notified()).await;
-            if self.slots.note(&self.node()) {
-                let hears = |session: &Session| {
+            let moved = self.current.get().coordinator.slots_moved.clone();
+            let _ = timeout(CHECK_INTERVAL, moved.notified()).await;
+            if self.note(&self.current.get()) {
+                let wants_notices = |session: &Session| {
                     session.mode == ClientMode::Cluster && session.notices != Notices::Off
                 };
                 let clients = self
                     .clients
                     .all()
                     .into_iter()
-                    .filter(|client| hears(&client.state.lock().session));
+                    .filter(|client| wants_notices(&client.state.lock().session));
                 clients.for_each(|client| client.moving.notify_one());
             }
         }
@@ -79,14 +89,14 @@ impl Server {
 
     /// The notice of moved slots that is due to a client, if any. Records in the session that it
     /// was told.
-    pub(super) fn tell_of_slots(&self, session: &mut Session) -> Option<Reply> {
+    pub(super) fn notice_for(&self, session: &mut Session) -> Option<Reply> {
         if session.notices == Notices::Off {
             return None;
         }
-        self.slots.note(&self.node());
-        let (known, now) = self.slots.since(session.slots_seen?)?;
-        let notice = notice(&known, &now, session, number(now.hash, self.now_ms()))?;
-        (session.slots_seen, session.slots_noticed_ms) = (Some(now.hash), Some(self.now_ms()));
+        self.note(&self.current.get());
+        let (known, now) = self.since(session.slots_seen?)?;
+        let notice = notice(&known, &now, session, number(now.hash, now_ms()))?;
+        (session.slots_seen, session.slots_noticed_ms) = (Some(now.hash), Some(now_ms()));
         Some(notice)
     }
 }

@@ -9,22 +9,17 @@
 //! A node that starts does not know its users yet. So nothing that needs a right is run, and logins are checked again later.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::Server;
 use super::observe::sampler::Samples;
+use crate::base::timeouts::server::STARTUP_WAIT;
 use crate::commands::acl::{Credential, Login};
 use crate::commands::core::handling::Mark;
 use crate::commands::core::session::DEFAULT_USER;
 use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::commands::{Call, CommandError, Session, Spec};
-
-/// How long after its start a node keeps clients waiting before it tells them so.
-const MOMENT: Duration = Duration::from_secs(2);
-/// How often to look whether it is there.
-const LOOK: Duration = Duration::from_millis(5);
 
 pub(super) const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 
@@ -36,8 +31,9 @@ impl Server {
 
     /// The node takes commands from now on.
     pub fn open(&self) {
-        *self.samples.lock() = Samples::new();
+        *self.sampler.samples() = Samples::new();
         self.starting.store(false, Ordering::Release);
+        self.opened.notify_waiters();
     }
 
     /// Whether the node is not there yet.
@@ -52,8 +48,11 @@ impl Server {
         call: &Call,
     ) -> Result<(), CommandError> {
         // It would be told that there is no password, and there may be one.
-        let is_misled =
-            || call.spec.has(Mark::Authenticates) && call.args.len() == 2 && self.users.is_open();
+        let is_misled = || {
+            call.spec.has(Mark::Authenticates)
+                && call.args.len() == 2
+                && self.accounts.users().is_open()
+        };
         if (self.is_starting() || session.early.is_some())
             && (!needs_no_node(call.spec) || is_misled())
         {
@@ -81,17 +80,24 @@ impl Server {
             .is_ok_and(|peer| self.is_protected_from(peer))
         {
             session.closing = true;
-        } else if !session.log_in(&self.users, &user, credential)
+        } else if !session.log_in(self.accounts.users(), &user, credential)
             && credential == Credential::Certificate
         {
-            session.log_in(&self.users, DEFAULT_USER.as_bytes(), Credential::Nothing);
+            session.log_in(
+                self.accounts.users(),
+                DEFAULT_USER.as_bytes(),
+                Credential::Nothing,
+            );
         }
     }
 
     /// Waits until the node is there, if that is a matter of a moment.
-    pub(super) async fn wait_a_moment(&self) {
-        while self.is_starting() && self.started.elapsed() < MOMENT {
-            sleep(LOOK).await;
+    pub(super) async fn await_startup(&self) {
+        let opened = self.opened.notified();
+        if self.is_starting()
+            && let Some(left) = STARTUP_WAIT.checked_sub(self.started.elapsed())
+        {
+            let _ = timeout(left, opened).await;
         }
     }
 }

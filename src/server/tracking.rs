@@ -79,17 +79,6 @@ impl Mailbox {
     }
 }
 
-impl Client {
-    fn post(&self, add: impl FnOnce(&mut Mail)) {
-        add(self.mailbox.mail.lock().get_or_insert_default());
-        if !self.mailbox.has_mail.swap(true, Ordering::AcqRel)
-            && let Some(task) = self.task.get()
-        {
-            task.wake_by_ref();
-        }
-    }
-}
-
 /// Whether a client's script is to return the keys that it reads. A report would hide them in its own reply.
 pub(super) fn lists_reads(session: &Session, quorum: Quorum) -> bool {
     let tracking = session.tracking.as_ref();
@@ -138,12 +127,12 @@ impl Server {
         let target = options.redirect.and_then(|id| self.clients.get(id));
         move |invalidation| match &target {
             Some(target) if !target.mailbox.is_closed.load(Ordering::Acquire) => {
-                target.post(|mail| mail.redirected.push(invalidation));
+                post(target, |mail| mail.redirected.push(invalidation));
             }
-            None if options.redirect.is_none() => client.post(|mail| mail.own.push(invalidation)),
+            None if options.redirect.is_none() => post(&client, |mail| mail.own.push(invalidation)),
             _ => {
                 options.redirect_broken.store(true, Ordering::Relaxed);
-                client.post(|mail| mail.broken_redirect = options.redirect);
+                post(&client, |mail| mail.broken_redirect = options.redirect);
             }
         }
     }
@@ -174,5 +163,14 @@ impl Server {
         if is_replaced || is_script && tracking.remembers() && !lists_reads(session, quorum) {
             table.invalidate_all_for(id);
         }
+    }
+}
+
+fn post(client: &Client, add: impl FnOnce(&mut Mail)) {
+    add(client.mailbox.mail.lock().get_or_insert_default());
+    if !client.mailbox.has_mail.swap(true, Ordering::AcqRel)
+        && let Some(task) = client.task.get()
+    {
+        task.wake_by_ref();
     }
 }

@@ -16,16 +16,26 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::Server;
+use super::clients::Clients;
+use super::host::client_facts;
+use super::observe::system::now_ms;
+use super::pubsub::PubSub;
+use super::spreading::{live_peers, sync_store};
 use crate::base::codec::{Decoded, Reader, put_bytes};
 use crate::base::id::NodeId;
-use crate::commands::acl::{Declared, NO_FILE, PasswordHash, User, UserRecord};
-use crate::commands::core::session::DEFAULT_USER;
-use crate::config::{self, Config};
-use crate::env::blocking;
+use crate::commands::Session;
+use crate::commands::acl::{
+    CallSite, Declared, Denial, DenialLog, NO_FILE, PasswordHash, User, UserRecord, Users,
+};
+use crate::commands::core::facts::ClientFacts;
+use crate::commands::core::session::{DEFAULT_USER, Subscription};
+use crate::config::{self, Config, Settings};
+use crate::metrics;
+use crate::node::CurrentNode;
 use crate::peer::{Request, Response};
 use crate::replication::{Finished, Started};
 use crate::resp::Reply;
@@ -68,7 +78,125 @@ fn damaged(error: impl std::fmt::Display) -> StoreError {
     StoreError::Damaged(format!("the users: {error}").into())
 }
 
-impl Server {
+/// The users of this node, and the log of their refused commands.
+pub(super) struct Accounts {
+    current: CurrentNode,
+    settings: Arc<Settings>,
+    clients: Arc<Clients>,
+    pubsub: Arc<PubSub>,
+    users: Users,
+    /// Wakes blocked clients when users change.
+    users_changed: watch::Sender<()>,
+    /// Held while a change of users is on its way to the other nodes.
+    spreading: tokio::sync::Mutex<()>,
+    denials: DenialLog,
+}
+
+impl Accounts {
+    pub(super) fn new(
+        current: &CurrentNode,
+        settings: &Arc<Settings>,
+        clients: &Arc<Clients>,
+        pubsub: &Arc<PubSub>,
+    ) -> Self {
+        Self {
+            current: current.clone(),
+            settings: settings.clone(),
+            clients: clients.clone(),
+            pubsub: pubsub.clone(),
+            users: Users::new(
+                current.load().coordinator.env.random(),
+                requirepass(&settings.config()),
+            ),
+            users_changed: watch::Sender::new(()),
+            spreading: tokio::sync::Mutex::new(()),
+            denials: DenialLog::default(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn users(&self) -> &Users {
+        &self.users
+    }
+
+    pub(super) fn denials(&self) -> &DenialLog {
+        &self.denials
+    }
+
+    /// Returns a receiver that is notified of each change of users.
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.users_changed.subscribe()
+    }
+
+    pub(super) fn has_forbidden_subscription(&self, session: &Session) -> bool {
+        let Some(user) = session.restricted().filter(|_| session.subscribed.any()) else {
+            return false;
+        };
+        [
+            Subscription::Channel,
+            Subscription::Pattern,
+            Subscription::Shard,
+        ]
+        .into_iter()
+        .any(|kind| {
+            let names = self.pubsub.subscriptions(session.id, kind);
+            names
+                .iter()
+                .any(|name| !user.has_channel(name, kind == Subscription::Pattern))
+        })
+    }
+
+    /// Ends the connections that a change of users leaves no right to stay, but that of the client that made it, which
+    /// gets its reply first.
+    pub(super) fn enforce(&self, but: Option<u64>) {
+        self.users_changed.send_replace(());
+        for client in self.clients.all() {
+            let mut session = Session {
+                closing: false,
+                ..client.state.lock().session.clone()
+            };
+            session.catch_up(&self.users);
+            if Some(session.id) != but
+                && (session.closing || self.has_forbidden_subscription(&session))
+            {
+                client.kill.notify_one();
+            }
+        }
+    }
+
+    /// Counts a refusal and adds it to `ACL LOG`. `user` is not the session's where a login failed.
+    pub(super) fn log_denial(
+        &self,
+        session: &Session,
+        user: &[u8],
+        command: &str,
+        denial: &Denial,
+        context: CallSite,
+    ) {
+        metrics::ACCESS_DENIED.increment(denial.reason.word());
+        // The client of a script may be another node's.
+        let known = self
+            .clients
+            .get(session.id)
+            .map(|client| client_facts(&client));
+        let known = known
+            .filter(|known| known.session.addr == session.addr)
+            .unwrap_or_else(|| ClientFacts::of(session));
+        let client = ClientFacts {
+            session: session.clone(),
+            last_command: command.to_owned(),
+            ..known
+        };
+        self.denials.add(
+            denial,
+            context,
+            user,
+            &client,
+            now_ms(),
+            self.settings.config().acl_log_max_len,
+        );
+    }
+
     /// Reads the users that this node has stored.
     pub fn read_users(&self, store: &dyn Store) -> Result<(), StoreError> {
         let rows = store.range(Space::Node, RECORDS.0, RECORDS.1, usize::MAX)?;
@@ -82,7 +210,7 @@ impl Server {
 
     /// Submits the records that changed, or `all`, to the store.
     pub(super) fn store_users(&self, all: bool) -> Result<Option<Ticket>, StoreError> {
-        let node = self.node();
+        let node = self.current.get();
         let submit = |records: Vec<&UserRecord>| {
             node.replica()
                 .committer()
@@ -110,10 +238,9 @@ impl Server {
 
     /// Holds back the reply to a command that changed users until the change is on this disk and at all live nodes.
     pub(super) fn after_spreading(self: &Arc<Self>, reply: Reply) -> Started {
-        let server = self.clone();
-        Started::Later(self.node().coordinator.detached(async move {
-            server
-                .spread_users()
+        let this = self.clone();
+        Started::Later(self.current.get().coordinator.detached(async move {
+            this.spread_users()
                 .await
                 .map_or_else(Finished::unknown, |()| reply.into())
         }))
@@ -132,33 +259,19 @@ impl Server {
             digest: None,
         };
         join_all(
-            self.live_peers()
+            live_peers(&self.current)
                 .into_iter()
                 .map(|peer| self.ask_about_users(peer, &request)),
         )
         .await;
         stored?;
-        let node = self.node();
-        let committer = node.replica().committer().clone();
-        committer.wait(committer.last()).await?;
-        blocking(&*node.coordinator.env, move || committer.sync())
-            .await
-            .unwrap_or(Ok(()))
-    }
-
-    pub(super) fn live_peers(&self) -> Vec<NodeId> {
-        let view = self.node().coordinator.view.load_full();
-        view.nodes
-            .keys()
-            .copied()
-            .filter(|id| *id != view.me && view.is_live(*id))
-            .collect()
+        sync_store(&self.current.get()).await.unwrap_or(Ok(()))
     }
 
     /// Takes in what the peer answers, and returns its digest.
     async fn ask_about_users(&self, peer: NodeId, request: &Request) -> Option<u128> {
-        let time_limit = self.node().options().peer_timeout;
-        let call = self.node().coordinator.env.call(peer, request);
+        let time_limit = self.current.get().options().peer_timeout;
+        let call = self.current.get().coordinator.env.call(peer, request);
         let Ok(Ok(Response::Users { records, digest })) = timeout(time_limit, call).await else {
             return None;
         };
@@ -193,7 +306,7 @@ impl Server {
         loop {
             sleep(COMPARE_EVERY).await;
             if self.users.digest() != 0 {
-                for peer in self.live_peers() {
+                for peer in live_peers(&self.current) {
                     tokio::spawn(self.clone().compare_users(peer));
                 }
             }
@@ -203,7 +316,7 @@ impl Server {
     /// Before the node serves: hears the others, then applies what was edited in its files.
     pub async fn take_up_users(self: &Arc<Self>, store: &dyn Store) -> Result<(), StoreError> {
         join_all(
-            self.live_peers()
+            live_peers(&self.current)
                 .into_iter()
                 .map(|peer| self.clone().compare_users(peer)),
         )
@@ -284,7 +397,8 @@ impl Server {
     /// The records go first: an edit must not count as applied when they are lost.
     fn note(&self, key: &'static [u8], value: Vec<u8>) {
         let submit = |_| {
-            self.node()
+            self.current
+                .get()
                 .replica()
                 .committer()
                 .submit([Change::put(Space::Node, key, value)], &[])

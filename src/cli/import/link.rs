@@ -190,7 +190,8 @@ impl Link {
         self.connection
             .set_timeouts(ACK_EVERY, SILENCE)
             .map_err(broken)?;
-        let (mut heard, mut ack_due, mut writer) = (Instant::now(), Instant::now(), spool.writer());
+        let (mut last_received, mut ack_due, mut writer) =
+            (Instant::now(), Instant::now(), spool.writer());
         while !spool.is_closed() {
             if Instant::now() >= ack_due {
                 self.connection
@@ -203,10 +204,10 @@ impl Link {
                 Ok(bytes) => {
                     let count = writer.append(bytes)?;
                     self.connection.input.consume(count);
-                    heard = Instant::now();
+                    last_received = Instant::now();
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if is_timeout(&error) && heard.elapsed() < SILENCE => {}
+                Err(error) if is_timeout(&error) && last_received.elapsed() < SILENCE => {}
                 Err(error) => return Err(broken(error)),
             }
         }

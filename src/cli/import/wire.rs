@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::base::num::parse_u64;
+use crate::base::timeouts::cli::IMPORT_CONNECT_TIMEOUT;
 pub use crate::cli::client::{BUFFER, Connection, host};
 use crate::cli::error_code::ErrorCode;
 use crate::cli::survey::Entrance;
@@ -14,7 +15,6 @@ use crate::rdb;
 use crate::resp::Reply;
 use crate::tls::certificate_refusal;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Redis' default `repl-timeout`.
 pub const SILENCE: Duration = Duration::from_secs(60);
 
@@ -29,7 +29,7 @@ pub(super) use args;
 
 /// Connects and logs in, without `HELLO`, which old servers lack. A refused login is `PermissionDenied`.
 pub fn log_in(entrance: &Entrance) -> io::Result<Connection> {
-    let mut connection = Connection::open(entrance, CONNECT_TIMEOUT)?;
+    let mut connection = Connection::open(entrance, IMPORT_CONNECT_TIMEOUT)?;
     let greeting = match (
         entrance
             .user

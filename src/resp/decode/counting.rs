@@ -8,8 +8,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::ProtocolError;
-use crate::base::budget::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, Share};
-use crate::base::headroom::HEADROOM;
+use crate::memory::{Budget, CHANGED_ROW_BYTES, COUNTED_FROM, HEADROOM, Share};
 
 /// A request of which so much has come may take the last of the headroom: its share keeps such ones few.
 const FAR_BYTES: usize = 4 << 20;
@@ -72,7 +71,7 @@ impl Counting {
     ) -> Result<Option<Bytes>, ProtocolError> {
         let (mut bytes, mut share) = match self.large.take() {
             Some(large) => large,
-            None if self.budget.has_room(length) && HEADROOM.fits(length) => {
+            None if self.budget.has_capacity(length) && HEADROOM.fits(length) => {
                 (Vec::new(), self.budget.force(0))
             }
             None => return Err(self.refuse(0)),

@@ -23,18 +23,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::base::budget::Share;
-use crate::base::headroom::HEADROOM;
 use crate::base::limits::{MAX_BUFFERED_UNAUTHENTICATED, PART_TAKEN_WITHIN};
 use crate::commands::Session;
 use crate::config::OutputLimit;
+use crate::memory::{HEADROOM, Share};
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::Finished;
 use crate::replication::long::{count, read_on};
 use crate::resp::{Long, Protocol, Reply, encode};
 use crate::server::clients::Unread;
-use crate::server::listener::see_out;
+use crate::server::listener::close_and_drain;
 use crate::tls::{HANDSHAKE, Stream, UNEXPECTED_TLS};
 
 /// Bytes that a read makes room for.
@@ -50,7 +49,7 @@ const UNLIMITED_BYTES: usize = 16 * 1024;
 /// A connection that buffers less is not counted.
 const COUNTED_BYTES: usize = 64 * 1024;
 /// How often a client is looked at that reads too slowly.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The I/O state of a connection.
 #[derive(Debug, Default)]
@@ -97,7 +96,7 @@ impl Connection {
     /// Reads some of what the client sends, or sends some of what it has not taken, whichever can be done first.
     async fn go_on(&mut self, stream: &mut Stream) -> Result<(), End> {
         let limit = self.server.settings.config().client_query_buffer_limit;
-        if (self.input.len() + self.decoder.held()) as u64 > limit {
+        if self.requests.pending_bytes() as u64 > limit {
             let Session { id, addr, .. } = &self.session;
             tracing::info!(
                 "Client id={id} addr={addr} closed: its requests are more than client-query-buffer-limit."
@@ -105,7 +104,8 @@ impl Connection {
             return Err(End::Gone);
         }
         if !self.trusted
-            && self.input.len() + self.exchange.unsent.len() > MAX_BUFFERED_UNAUTHENTICATED
+            && self.requests.undecoded().len() + self.exchange.unsent.len()
+                > MAX_BUFFERED_UNAUTHENTICATED
         {
             let Session { id, addr, .. } = &self.session;
             tracing::info!(
@@ -131,19 +131,21 @@ impl Connection {
             };
             read
         } else {
-            self.make_room(is_frugal);
+            self.reserve_input(is_frugal);
             let Exchange { unsent, at_end, .. } = &mut self.exchange;
             let (mut reader, mut writer) = tokio::io::split(stream);
             let is_exhausted = HEADROOM.is_exhausted();
             tokio::select! {
                 sent = writer.write_buf(unsent) => return self.note_sent(sent),
-                read = reader.read_buf(&mut self.input), if !*at_end && !is_exhausted => read,
-                () = sleep(LOOK) => return self.check_stalled(is_exhausted),
+                read = reader.read_buf(self.requests.buffer()), if !*at_end && !is_exhausted => read,
+                () = sleep(CHECK_INTERVAL) => return self.check_stalled(is_exhausted),
             }
         };
         match read.map_err(|_| End::Gone)? {
             0 => self.exchange.at_end = true,
-            _ if !self.exchange.has_spoken && self.input.starts_with(&[HANDSHAKE, 3]) => {
+            _ if !self.exchange.has_spoken
+                && self.requests.undecoded().starts_with(&[HANDSHAKE, 3]) =>
+            {
                 tracing::warn!(
                     "A client from {} is refused: {UNEXPECTED_TLS}",
                     self.session.addr
@@ -169,8 +171,8 @@ impl Connection {
         stream: &mut Stream,
         is_frugal: bool,
     ) -> Poll<std::io::Result<usize>> {
-        self.make_room(is_frugal);
-        let read = pin!(stream.read_buf(&mut self.input)).poll(context);
+        self.reserve_input(is_frugal);
+        let read = pin!(stream.read_buf(self.requests.buffer())).poll(context);
         if read.is_pending() && (is_frugal || self.client.is_idle.load(Ordering::Relaxed)) {
             self.release_buffers();
         }
@@ -178,10 +180,10 @@ impl Connection {
     }
 
     #[inline]
-    fn make_room(&mut self, is_frugal: bool) {
-        let room = if !is_frugal {
+    fn reserve_input(&mut self, is_frugal: bool) {
+        let capacity = if !is_frugal {
             READ_BYTES
-        } else if self.decoder.held() < FRUGAL_READ_BYTES
+        } else if self.requests.held() < FRUGAL_READ_BYTES
             && self.server.clients.is_crowded()
             && HEADROOM.is_tight()
         {
@@ -189,19 +191,20 @@ impl Connection {
         } else {
             FRUGAL_READ_BYTES
         };
-        if self.input.capacity() - self.input.len() < room {
+        let input = self.requests.buffer();
+        if input.capacity() - input.len() < capacity {
             // What waits may have to be moved for that: it is not moved again before as much has come.
-            self.input.reserve(room.max(self.input.len()));
+            input.reserve(capacity.max(input.len()));
         }
     }
 
     /// Frees the buffers that are empty.
     fn release_buffers(&mut self) {
-        let buffers = [&mut self.input, &mut self.output, &mut self.exchange.unsent];
+        let buffers = [self.replies.buffer(), &mut self.exchange.unsent];
         for buffer in buffers.into_iter().filter(|buffer| buffer.is_empty()) {
             *buffer = BytesMut::new();
         }
-        self.ahead.shrink_to_fit();
+        self.requests.release();
         self.touched.shrink_to_fit();
         self.queue.shrink_to(self.queue.len() * 2);
         if self.waiting.is_empty() {
@@ -228,8 +231,8 @@ impl Connection {
     /// Ends the connection if its buffers have grown beyond what all together may take.
     fn count_buffers(&mut self) -> Result<(), End> {
         let (all, bytes) = (
-            &self.server.clients.buffers,
-            self.input.len() + self.exchange.unsent.len(),
+            self.server.clients.buffers(),
+            self.requests.undecoded().len() + self.exchange.unsent.len(),
         );
         let before = self
             .exchange
@@ -239,12 +242,14 @@ impl Connection {
         if bytes < COUNTED_BYTES {
             // A buffer that was large once would stay so.
             if before > 0 {
-                self.input = BytesMut::from(&self.input[..]);
+                *self.requests.buffer() = BytesMut::from(self.requests.undecoded());
             }
             return Ok(());
         }
         // Its replies stop by themselves, so only requests that go on coming are a reason.
-        if bytes > before && self.input.len() > 4 * FLUSH_BYTES + READ_BYTES && !all.has_room(bytes)
+        if bytes > before
+            && self.requests.undecoded().len() > 4 * FLUSH_BYTES + READ_BYTES
+            && !all.has_capacity(bytes)
         {
             return Err(self.close_for_memory());
         }
@@ -256,7 +261,7 @@ impl Connection {
     fn has_too_much_unread(&self) -> bool {
         let (limit, unread) = (self.limit(), self.exchange.unsent.len());
         limit.hard == 0 && limit.soft == 0 && unread > MOST_UNREAD
-            || unread > COUNTED_BYTES && self.server.clients.buffers.is_half_used()
+            || unread > COUNTED_BYTES && self.server.clients.buffers().is_half_used()
             || unread > 0 && self.server.clients.must_be_frugal()
     }
 
@@ -280,18 +285,17 @@ impl Connection {
     ) -> Result<(), End> {
         let waited = self.waiting.len();
         self.drain().await;
-        self.turn.end(waited, self.output.len());
+        self.turn.end(waited, self.replies.encoded_bytes());
         let mut ended = Ok(());
-        if let Some((ticket, at)) = self.commit.take()
+        if let Some((ticket, at)) = self.replies.take_commit()
             && let Err(error) = self.server.committed(node, ticket).await
         {
             // None of these may be called done. Which they were the client cannot tell from here on: it has to ask.
-            self.output.truncate(at);
-            self.long.retain(|(place, ..)| *place < at);
+            self.replies.truncate(at);
             encode(
                 &Finished::unknown(error).reply,
                 self.session.protocol,
-                &mut self.output,
+                self.replies.buffer(),
             );
             ended = Err(End::AfterReply);
         }
@@ -299,9 +303,9 @@ impl Connection {
         if self.redirects() == Some(false) {
             self.release_invalidations();
         }
-        self.put_invalidations();
+        self.encode_invalidations();
         self.check_limit()?;
-        if !self.output.is_empty() || !self.long.is_empty() {
+        if !self.replies.is_empty() {
             self.write(stream).await?;
         }
         if self.redirects() == Some(true) {
@@ -314,29 +318,25 @@ impl Connection {
     /// Sends the replies, as far as the client takes them. While it leaves too many unread, its requests are read and wait.
     pub(super) async fn write(&mut self, stream: &mut Stream) -> Result<(), End> {
         self.server.stats.here().writes.add(1);
-        self.server
-            .stats
-            .here()
-            .output_bytes
-            .add(self.output.len() as u64);
-        let size = self.output.len();
+        let size = self.replies.encoded_bytes();
+        self.server.stats.here().output_bytes.add(size as u64);
         let mut written = 0;
-        for (place, protocol, long) in std::mem::take(&mut self.long) {
+        for (place, protocol, long) in self.replies.take_streamed() {
             self.exchange
                 .unsent
-                .unsplit(self.output.split_to(place - written));
+                .unsplit(self.replies.buffer().split_to(place - written));
             Box::pin(self.write_long(stream, protocol, &long)).await?;
             written = place;
         }
         let unsent = &mut self.exchange.unsent;
         let sent = if unsent.is_empty() {
-            send_now(stream, &self.output)?
+            send_now(stream, self.replies.buffer())?
         } else {
             0
         };
-        if sent < self.output.len() {
-            self.output.advance(sent);
-            unsent.unsplit(self.output.split());
+        if sent < self.replies.encoded_bytes() {
+            self.replies.buffer().advance(sent);
+            unsent.unsplit(self.replies.buffer().split());
             unsent.advance(send_now(stream, unsent)?);
         }
         self.note_output(size);
@@ -407,7 +407,7 @@ impl Connection {
     /// Ends the connection if its client leaves more unread than `client-output-buffer-limit` lets it.
     fn check_limit(&mut self) -> Result<(), End> {
         let limit = self.limit();
-        let waiting = (self.output.len() + self.large_bytes() + self.exchange.unsent.len())
+        let waiting = (self.replies.total_bytes() + self.exchange.unsent.len())
             .saturating_sub(UNLIMITED_BYTES) as u64;
         if !self.exchange.unread.is_too_much(waiting, &limit) {
             return Ok(());
@@ -418,17 +418,17 @@ impl Connection {
     }
 
     fn note_output(&mut self, size: usize) {
-        self.output.clear();
+        self.replies.buffer().clear();
         let mut state = self.client.state.lock();
         state.output = self.exchange.unsent.len();
         state.output_peak = state.output_peak.max(size.max(state.output));
-        if self.output.capacity() > kept_bytes() {
-            self.output = BytesMut::new();
+        if self.replies.buffer().capacity() > kept_bytes() {
+            *self.replies.buffer() = BytesMut::new();
         }
     }
 
     /// Ends the connection once the client has what it was answered. What it still sends is not run.
-    pub(super) async fn say_farewell(
+    pub(super) async fn close_after_replies(
         &mut self,
         node: &Node,
         stream: &mut Stream,
@@ -437,10 +437,10 @@ impl Connection {
         self.finish_batch(node, stream).await?;
         while !self.exchange.unsent.is_empty() {
             self.go_on(stream).await?;
-            self.input.clear();
+            self.requests.buffer().clear();
         }
         if !self.session.closing {
-            see_out(stream).await;
+            close_and_drain(stream).await;
         } else if !self.ends_node() {
             drop(stream.shutdown().await);
         }

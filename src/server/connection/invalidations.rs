@@ -2,37 +2,19 @@
 
 use super::Connection;
 use crate::cluster::TRACKING;
-use crate::commands::Spec;
 use crate::commands::core::spec::Flags;
+use crate::commands::{Session, Spec};
 use crate::node::Node;
 use crate::replication::tracking::HoldBack;
 
 impl Connection {
-    /// Brings the session of a tracking client up to date for its next request.
-    #[cold]
-    pub(super) fn prepare_tracking(&mut self, node: &Node, spec: Option<&'static Spec>) {
-        let Some(tracking) = &mut self.session.tracking else {
-            return;
-        };
-        // As in Redis, CLIENT CACHING lasts for a whole transaction, and over other CLIENT commands.
-        tracking.caching &= !tracking.is_caching_spent || self.session.multi.is_some();
-        tracking.is_caching_spent = spec.is_none_or(|it| it.container != "CLIENT");
-        tracking.is_supported = node.coordinator.view.load().all_can(TRACKING);
-        // A marked write shares no round with those of other clients, so it is marked only where that matters.
-        let is_marked = spec.is_some_and(|it| {
-            !it.flags.has(Flags::READONLY) && (tracking.options.no_loop || it.waits.is_some())
-        });
-        self.session.quorum.writer =
-            (is_marked && tracking.is_supported).then(|| tracking.options.writer());
-    }
-
     /// Appends the invalidations that have arrived to the output.
     #[inline]
-    pub(super) fn put_invalidations(&mut self) {
+    pub(super) fn encode_invalidations(&mut self) {
         if self.client.mailbox.has_mail() {
             self.client
                 .mailbox
-                .empty_into(&self.session, &mut self.output);
+                .empty_into(&self.session, self.replies.buffer());
         }
     }
 
@@ -51,4 +33,21 @@ impl Connection {
             .tracking
             .hold_back(self.session.id, HoldBack::Nothing);
     }
+}
+
+/// Brings the session of a tracking client up to date for its next request.
+#[cold]
+pub(super) fn prepare_tracking(session: &mut Session, node: &Node, spec: Option<&'static Spec>) {
+    let Some(tracking) = &mut session.tracking else {
+        return;
+    };
+    // As in Redis, CLIENT CACHING lasts for a whole transaction, and over other CLIENT commands.
+    tracking.caching &= !tracking.is_caching_spent || session.multi.is_some();
+    tracking.is_caching_spent = spec.is_none_or(|it| it.container != "CLIENT");
+    tracking.is_supported = node.coordinator.view.load().all_can(TRACKING);
+    // A marked write shares no round with those of other clients, so it is marked only where that matters.
+    let is_marked = spec.is_some_and(|it| {
+        !it.flags.has(Flags::READONLY) && (tracking.options.no_loop || it.waits.is_some())
+    });
+    session.quorum.writer = (is_marked && tracking.is_supported).then(|| tracking.options.writer());
 }

@@ -28,18 +28,18 @@ impl Connection {
     }
 
     /// Waits for requests, and writes pushed messages meanwhile. The idle timeout does not apply.
-    pub(super) async fn read_or_hear(&mut self, stream: &mut Stream) -> Result<(), End> {
+    pub(super) async fn read_or_push(&mut self, stream: &mut Stream) -> Result<(), End> {
         let Some(inbox) = self.server.pubsub.inbox(self.session.id) else {
             return self.read(stream).await;
         };
         loop {
-            self.write_heard(stream, &inbox).await?;
+            self.write_pushes(stream, &inbox).await?;
             tokio::select! {
                 biased;
                 read = self.read(stream) => {
                     read?;
                     // As in Redis, a PING does not overtake what was published before it.
-                    return self.write_heard(stream, &inbox).await;
+                    return self.write_pushes(stream, &inbox).await;
                 }
                 () = inbox.rung() => {}
             }
@@ -47,19 +47,19 @@ impl Connection {
     }
 
     /// Writes all that its inbox has.
-    pub(super) async fn write_heard(
+    pub(super) async fn write_pushes(
         &mut self,
         stream: &mut Stream,
         inbox: &Inbox,
     ) -> Result<(), End> {
         loop {
-            let heard = inbox.take(FLUSH_BYTES);
-            if heard.is_empty() {
+            let messages = inbox.take(FLUSH_BYTES);
+            if messages.is_empty() {
                 return Ok(());
             }
-            heard
+            messages
                 .iter()
-                .for_each(|message| encode(message, self.session.protocol, &mut self.output));
+                .for_each(|message| encode(message, self.session.protocol, self.replies.buffer()));
             self.write(stream).await?;
             // Until then they count for the limit of those who listen.
             self.send_all(stream).await?;

@@ -1,70 +1,146 @@
 //! Replies with large values or very many items. Such a value is not copied into the output buffer: it leaves a part at a
 //! time, as the client takes it.
 
-use super::Connection;
-use crate::base::headroom::HEADROOM;
+use bytes::BytesMut;
+
+use crate::memory::HEADROOM;
+use crate::node::CurrentNode;
 use crate::replication::MANY_ARGUMENTS;
-use crate::resp::{Long, Reply, ReplyShape, encode};
+use crate::resp::{Long, Protocol, Reply, ReplyShape, encode};
+use crate::storage::Ticket;
 
 /// A value from this size on is written in parts of [`FLUSH_BYTES`](super::FLUSH_BYTES).
 const LARGE_BYTES: usize = 4 << 20;
 
-impl Connection {
-    pub(super) fn put_one(&mut self, reply: Reply) {
-        let protocol = self.session.protocol;
+/// The replies of the current batch.
+#[derive(Default)]
+pub(super) struct ReplyBuffer {
+    output: BytesMut,
+    /// Streamed replies, each with its offset in the output buffer.
+    long: Vec<(usize, Protocol, Long)>,
+    /// The commit that replies in the buffer wait for, and where in the buffer the first of them begins.
+    commit: Option<(Ticket, usize)>,
+}
+
+impl ReplyBuffer {
+    /// The encoded replies.
+    #[inline]
+    pub(super) fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.output
+    }
+
+    #[inline]
+    pub(super) fn encoded_bytes(&self) -> usize {
+        self.output.len()
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.output.is_empty() && self.long.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn take_streamed(&mut self) -> Vec<(usize, Protocol, Long)> {
+        std::mem::take(&mut self.long)
+    }
+
+    /// Makes the following replies depend on a commit.
+    #[inline]
+    pub(super) fn depend_on(&mut self, ticket: Ticket) {
+        let (last, _) = self.commit.get_or_insert((ticket, self.output.len()));
+        *last = ticket.max(*last);
+    }
+
+    pub(super) fn awaits_commit(&self) -> bool {
+        self.commit.is_some()
+    }
+
+    /// Returns the commit to wait for, and the offset of the first reply that depends on it.
+    #[inline]
+    pub(super) fn take_commit(&mut self) -> Option<(Ticket, usize)> {
+        self.commit.take()
+    }
+
+    /// Discards the replies from this offset on.
+    pub(super) fn truncate(&mut self, at: usize) {
+        self.output.truncate(at);
+        self.long.retain(|(place, ..)| *place < at);
+    }
+
+    #[inline(always)]
+    pub(super) fn push(&mut self, reply: Reply, protocol: Protocol, current: &CurrentNode) {
+        let has_long = reply.has_long();
+        match reply {
+            Reply::Named(pairs) if has_long => self.push_named(pairs, protocol, current),
+            reply => self.push_one(reply, protocol, current),
+        }
+    }
+
+    fn push_one(&mut self, reply: Reply, protocol: Protocol, current: &CurrentNode) {
         match reply {
             Reply::Long(long) => self.long.push((self.output.len(), protocol, long)),
             Reply::Bulk(bytes) if bytes.len() >= LARGE_BYTES => {
-                self.put_one(Reply::Long(Long::of_bytes(bytes, super::FLUSH_BYTES)));
+                self.push_one(
+                    Reply::Long(Long::of_bytes(bytes, super::FLUSH_BYTES)),
+                    protocol,
+                    current,
+                );
             }
-            Reply::Array(items) if self.has_large(&items) => {
+            Reply::Array(items) if has_large(current, &items) => {
                 ReplyShape::Array.put_head(items.len() as u64, protocol, &mut self.output);
-                items.into_iter().for_each(|item| self.put_one(item));
+                items
+                    .into_iter()
+                    .for_each(|item| self.push_one(item, protocol, current));
             }
-            Reply::Array(items) if lacks_room(&items) => {
+            Reply::Array(items) if lacks_memory(&items) => {
                 let count = items.len() as u64;
                 let long = Long::new(ReplyShape::Array, count, items.into_iter());
-                self.put_one(Reply::Long(long));
+                self.push_one(Reply::Long(long), protocol, current);
             }
             reply => encode(&reply, protocol, &mut self.output),
         }
     }
 
     /// Writes named replies, some of which are streamed.
-    pub(super) fn put_named(&mut self, pairs: Vec<(Reply, Reply)>) {
-        let (protocol, count) = (self.session.protocol, pairs.len() as u64 * 2);
+    fn push_named(
+        &mut self,
+        pairs: Vec<(Reply, Reply)>,
+        protocol: Protocol,
+        current: &CurrentNode,
+    ) {
+        let count = pairs.len() as u64 * 2;
         ReplyShape::Named.put_head(count, protocol, &mut self.output);
         for (name, value) in pairs {
             ReplyShape::Named.put_item(&name, 2, protocol, &mut self.output);
-            self.put_one(value);
+            self.push_one(value, protocol, current);
         }
     }
 
-    /// Bytes of the values that are still to be written in parts.
-    pub(super) fn large_bytes(&self) -> usize {
+    /// The encoded bytes, plus those of the values that are still to be written in parts.
+    pub(super) fn total_bytes(&self) -> usize {
         let values = self.long.iter().map(|(.., long)| long);
         let values = values.filter(|long| long.shape() == ReplyShape::Bulk);
-        values.map(|long| long.left() as usize).sum()
-    }
-
-    /// Whether a large value is among the items. Very many items make this thread step aside first.
-    fn has_large(&self, items: &[Reply]) -> bool {
-        if items.len() >= MANY_ARGUMENTS {
-            self.server.node().coordinator.env.step_aside();
-        }
-        items.iter().any(|item| match item {
-            Reply::Bulk(bytes) => bytes.len() >= LARGE_BYTES,
-            Reply::Long(long) => long.shape() == ReplyShape::Bulk,
-            _ => false,
-        })
+        self.output.len() + values.map(|long| long.left() as usize).sum::<usize>()
     }
 }
 
 /// Whether a copy of these items does not fit, and they can leave in parts. They may share their bytes with the row cache.
-fn lacks_room(items: &[Reply]) -> bool {
+fn lacks_memory(items: &[Reply]) -> bool {
     HEADROOM.is_limited()
         && HEADROOM
             .check(2 * items.iter().map(Reply::weight).sum::<usize>())
             .is_err()
         && !items.iter().any(Reply::is_error)
+}
+
+/// Whether a large value is among the items. Very many items make this thread step aside first.
+fn has_large(current: &CurrentNode, items: &[Reply]) -> bool {
+    if items.len() >= MANY_ARGUMENTS {
+        current.get().coordinator.env.step_aside();
+    }
+    items.iter().any(|item| match item {
+        Reply::Bulk(bytes) => bytes.len() >= LARGE_BYTES,
+        Reply::Long(long) => long.shape() == ReplyShape::Bulk,
+        _ => false,
+    })
 }

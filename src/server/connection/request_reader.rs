@@ -4,14 +4,18 @@
 //! Commands are not sorted by region here, as replicas sort their changes: other clients would see a later write before an
 //! earlier one. Each takes its region's lock itself, which is at most 2 % of a pipelined `SET`.
 
+use std::collections::VecDeque;
+
+use bytes::BytesMut;
 use smallvec::SmallVec;
 
-use super::{Called, Connection};
-use crate::commands::Spec;
+use super::Called;
 use crate::commands::core::spec::Handler;
+use crate::commands::{Session, Spec};
 use crate::node::Node;
-use crate::resp::{Arguments, ProtocolError};
+use crate::resp::{Arguments, Decoder, Limits, ProtocolError};
 use crate::ring::Token;
+use crate::server::Server;
 
 /// Most requests that are taken off the buffer ahead of their turn.
 const AHEAD: usize = 64;
@@ -25,6 +29,15 @@ pub(super) struct Decoded {
 }
 
 impl Decoded {
+    #[inline]
+    fn new(server: &Server, mut args: Arguments) -> Decoded {
+        Decoded {
+            called: server.lookup(&mut args),
+            args,
+            is_followed: false,
+        }
+    }
+
     /// Its command, if that only reads or writes keys. Any other may change how the next request is to be read.
     fn plain(&self) -> Option<&'static Spec> {
         let spec = self.called.as_ref().ok().copied();
@@ -36,39 +49,90 @@ impl Decoded {
     }
 }
 
-impl Connection {
+/// The requests that a client has sent and that have not started yet.
+pub(super) struct RequestReader {
+    decoder: Decoder,
+    input: BytesMut,
+    /// Requests that were taken off the input ahead of their turn.
+    ahead: VecDeque<Decoded>,
+}
+
+impl RequestReader {
+    pub(super) fn new(decoder: Decoder) -> Self {
+        Self {
+            decoder,
+            input: BytesMut::new(),
+            ahead: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn set_limits(&mut self, limits: Limits) {
+        self.decoder.set_limits(limits);
+    }
+
+    /// The buffer that socket reads append to.
+    #[inline]
+    pub(super) fn buffer(&mut self) -> &mut BytesMut {
+        &mut self.input
+    }
+
+    /// The bytes that are not decoded yet.
+    #[inline]
+    pub(super) fn undecoded(&self) -> &[u8] {
+        &self.input
+    }
+
+    /// The number of decoded bytes of an incomplete request.
+    #[inline]
+    pub(super) fn held(&self) -> usize {
+        self.decoder.held()
+    }
+
+    #[inline]
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.input.len() + self.decoder.held()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.input.is_empty() && self.ahead.is_empty()
+    }
+
+    /// Frees the buffers that are empty.
+    pub(super) fn release(&mut self) {
+        if self.input.is_empty() {
+            self.input = BytesMut::new();
+        }
+        self.ahead.shrink_to_fit();
+    }
+
     /// The next request, if all of it has come.
     #[inline]
-    pub(super) fn next_request(&mut self, node: &Node) -> Result<Option<Decoded>, ProtocolError> {
+    pub(super) fn next_request(
+        &mut self,
+        server: &Server,
+        node: &Node,
+        session: &Session,
+    ) -> Result<Option<Decoded>, ProtocolError> {
         if self.ahead.is_empty() {
             let Some(args) = self.decoder.decode(&mut self.input)? else {
                 return Ok(None);
             };
-            let first = self.decoded(args);
-            if self.input.is_empty() || first.plain().is_none() || self.session.multi.is_some() {
+            let first = Decoded::new(server, args);
+            if self.input.is_empty() || first.plain().is_none() || session.multi.is_some() {
                 return Ok(Some(first));
             }
             self.ahead.push_back(first);
-            self.read_ahead(node);
+            self.read_ahead(server, node, session);
         }
         Ok(self.ahead.pop_front())
     }
 
-    #[inline]
-    fn decoded(&self, mut args: Arguments) -> Decoded {
-        Decoded {
-            called: self.server.lookup(&mut args),
-            args,
-            is_followed: false,
-        }
-    }
-
-    fn read_ahead(&mut self, node: &Node) {
+    fn read_ahead(&mut self, server: &Server, node: &Node, session: &Session) {
         while self.ahead.len() < AHEAD
             && self.ahead.back().is_some_and(|it| it.plain().is_some())
             && let Some(args) = self.decoder.decode_ordinary(&mut self.input)
         {
-            let next = self.decoded(args);
+            let next = Decoded::new(server, args);
             self.ahead.push_back(next);
         }
         // From the last one backwards, each key once.
@@ -87,7 +151,7 @@ impl Connection {
                 followed.push(at);
             }
         }
-        node.replica().look_at_keys(self.session.db, &keys, writes);
+        node.replica().look_at_keys(session.db, &keys, writes);
         drop(keys);
         for at in followed {
             self.ahead[at].is_followed = true;

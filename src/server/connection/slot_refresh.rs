@@ -15,6 +15,7 @@
 use std::time::{Duration, Instant};
 
 use super::Connection;
+use crate::base::timeouts::server::STABLE_SLOTS_TIMEOUT;
 use crate::commands::Spec;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Notices;
@@ -31,9 +32,6 @@ const ENOUGH: u32 = 10;
 /// How long the slot map must be stable before a client that was just redirected is redirected
 /// again.
 const CALM: Duration = Duration::from_millis(100);
-/// The longest wait for a stable slot map. Without the wait, a series of partition moves would
-/// redirect a command until its client gives up.
-const TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a client has to heed a notice, in milliseconds: by then what waited for a dead node has gone elsewhere.
 const HEEDED_MS: u64 = 500;
 
@@ -41,7 +39,7 @@ const HEEDED_MS: u64 = 500;
 #[derive(Debug, Default)]
 pub(super) struct SlotRefresh {
     /// Which slots, how often, and when last.
-    told: Option<(u64, u32, Instant)>,
+    sent: Option<(u64, u32, Instant)>,
     /// The slots that its last request met, and since when.
     met: Option<(u64, Instant)>,
 }
@@ -54,24 +52,24 @@ impl SlotRefresh {
             .filter(|(met, _)| *met == hash)
             .map_or(now, |(_, since)| since);
         self.met = Some((hash, since));
-        let Some((told, times, last)) = self.told else {
+        let Some((sent, times, last)) = self.sent else {
             return true;
         };
         let waited = now.saturating_duration_since(last);
-        if told == hash {
+        if sent == hash {
             waited >= AGAIN * 2_u32.saturating_pow(times - 1)
         } else {
-            waited >= TIMEOUT || now.saturating_duration_since(since) >= CALM
+            waited >= STABLE_SLOTS_TIMEOUT || now.saturating_duration_since(since) >= CALM
         }
     }
 
     /// Records a redirect for this slot map, and returns whether the limit of redirects is reached.
     fn note(&mut self, hash: u64, now: Instant) -> bool {
         let before = self
-            .told
-            .filter(|(told, ..)| *told == hash)
+            .sent
+            .filter(|(sent, ..)| *sent == hash)
             .map_or(0, |(_, times, _)| times);
-        self.told = Some((hash, before + 1, now));
+        self.sent = Some((hash, before + 1, now));
         before + 1 >= ENOUGH
     }
 }
@@ -97,8 +95,8 @@ impl Connection {
             .filter(plain)
             .filter(|spec| spec.allows(args.len()) && self.session.authenticated)?;
         let slot = Slot::of(args.get(*spec.keys.positions(args).first()?)?);
-        if let Some(notice) = self.server.tell_of_slots(&mut self.session) {
-            encode(&notice, self.session.protocol, &mut self.output);
+        if let Some(notice) = self.server.slots.notice_for(&mut self.session) {
+            encode(&notice, self.session.protocol, self.replies.buffer());
             return None;
         }
         if !self.slot_refresh.is_due(view.slots.hash, now) {
@@ -138,9 +136,8 @@ impl Connection {
     /// Whether nothing came with this request and nothing waits before it.
     fn stands_alone(&self) -> bool {
         let none_waits =
-            self.waiting.is_empty() && self.commit.is_none() && self.exchange.unsent() == 0;
-        let empty =
-            self.input.is_empty() && self.ahead.is_empty() && self.output.is_empty() && none_waits;
+            self.waiting.is_empty() && !self.replies.awaits_commit() && self.exchange.unsent() == 0;
+        let empty = self.requests.is_empty() && self.replies.encoded_bytes() == 0 && none_waits;
         empty && self.session.watched.is_none() && !self.session.subscribed.any()
     }
 }
@@ -150,26 +147,26 @@ mod tests {
     use super::*;
 
     /// When a connection is told that has a command each millisecond, until it is told enough.
-    fn told(hash: impl Fn(u64) -> u64) -> Vec<u64> {
+    fn sent(hash: impl Fn(u64) -> u64) -> Vec<u64> {
         let began = Instant::now();
         let mut slot_refresh = SlotRefresh::default();
-        let mut told = Vec::new();
+        let mut sent = Vec::new();
         for n in 0..100_000 {
             let now = began + Duration::from_millis(n);
             if slot_refresh.is_due(hash(n), now) {
-                told.push(n);
+                sent.push(n);
                 if slot_refresh.note(hash(n), now) {
                     break;
                 }
             }
         }
-        told
+        sent
     }
 
     #[test]
     fn it_is_told_of_the_same_slots_ten_times_within_a_minute() {
         assert_eq!(
-            told(|_| 7),
+            sent(|_| 7),
             [
                 0, 100, 300, 700, 1_500, 3_100, 6_300, 12_700, 25_500, 51_100
             ]
@@ -179,6 +176,6 @@ mod tests {
     #[test]
     fn slots_that_change_hands_all_the_time_are_told_of_now_and_then_and_when_they_stay() {
         let changing = |n: u64| (n / 50).min(50);
-        assert_eq!(told(changing)[..5], [0, 1_000, 2_000, 2_600, 2_700]);
+        assert_eq!(sent(changing)[..5], [0, 1_000, 2_000, 2_600, 2_700]);
     }
 }

@@ -14,8 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, join_all};
 
-use super::{Called, Connection, Running};
-use crate::base::headroom::HEADROOM;
+use super::{Called, Connection, Running, credit};
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_i64;
@@ -28,6 +27,7 @@ use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::commands::transactions::{ABORTED, Multi, NOT_IN_MULTI, WatchedKey, aborted};
 use crate::commands::{Call, CommandError, Session, Spec};
+use crate::memory::HEADROOM;
 use crate::node::Node;
 use crate::replication::scripts::script::{needs_more, wants_more};
 use crate::replication::scripts::{read_keys, transaction};
@@ -58,6 +58,13 @@ pub(super) struct Queued {
 }
 
 impl Queued {
+    fn call(&self) -> Call<'_> {
+        Call {
+            spec: self.spec,
+            args: &self.args,
+        }
+    }
+
     /// Whether it runs over rows. `DEBUG` needs the connection's permission first.
     fn is_data(&self) -> bool {
         let uses_rows = matches!(self.spec.in_step(), Handler::Read(_) | Handler::Write(_));
@@ -67,10 +74,7 @@ impl Queued {
 
     /// Whether its arguments name keys, and all that a plain command uses.
     fn names_its_keys(&self) -> bool {
-        let call = Call {
-            spec: self.spec,
-            args: &self.args,
-        };
+        let call = self.call();
         !call.reads_undeclared_keys() && call.keys().next().is_some()
     }
 
@@ -181,10 +185,13 @@ impl Connection {
             InMulti::Queued if spec.flags.has(Flags::NO_MULTI) => {
                 self.refuse(NOT_IN_MULTI.into(), began)
             }
-            InMulti::Queued => match self.pay(node, Some(spec), &args).await {
-                Ok(()) => self.enqueue(spec, args, db, began),
-                Err(full) => self.refuse(full, began),
-            },
+            InMulti::Queued => {
+                match credit::pay(&self.session, &self.server.stats, node, Some(spec), &args).await
+                {
+                    Ok(()) => self.enqueue(spec, args, db, began),
+                    Err(full) => self.refuse(full, began),
+                }
+            }
         }
     }
 
@@ -256,7 +263,7 @@ impl Connection {
             self.show(Some(spec), args);
             return self.take_answer(Reply::error(ABORTED).into(), None, running, began);
         };
-        if self.server.is_paused() {
+        if self.server.pause.active().is_some() {
             let runs: Vec<_> = queue
                 .iter()
                 .map(|queued| (queued.spec, &queued.args))
@@ -265,10 +272,7 @@ impl Connection {
         }
         node.replica().keep_up().await;
         let mut queue = self.placed(queue);
-        running.metered = self.server.key_costs.begin(queue.iter().map(|it| Call {
-            spec: it.spec,
-            args: &it.args,
-        }));
+        running.metered = self.server.key_costs.begin(queue.iter().map(Queued::call));
         queue.iter().for_each(|queued| {
             self.server
                 .show(&self.session, queued.db, queued.spec, &queued.args)
@@ -352,16 +356,7 @@ impl Connection {
         let mut db = self.session.db;
         for queued in &mut queue {
             queued.db = db;
-            queued.denied = self
-                .session
-                .may(
-                    &Call {
-                        spec: queued.spec,
-                        args: &queued.args,
-                    },
-                    db,
-                )
-                .is_err();
+            queued.denied = self.session.may(&queued.call(), db).is_err();
             db = self.db_after(queued);
         }
         queue

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use super::{Connection, End, FLUSH_BYTES};
-use crate::base::headroom::{HEADROOM, NoHeadroom, STEP};
 use crate::commands::Spec;
 use crate::commands::core::spec::Flags;
+use crate::memory::{HEADROOM, NoHeadroom, STEP};
 use crate::node::Node;
 use crate::replication::Finished;
 use crate::tls::Stream;
@@ -64,14 +64,16 @@ impl Connection {
         self.turn.served += 1;
         self.turn.served == REQUESTS
             || self.waiting.len() >= self.turn.most_waiting
-            || self.output.len() >= FLUSH_BYTES
-            || self.output.len() >= FRUGAL_FLUSH_BYTES && self.server.clients.must_be_frugal()
+            || self.replies.encoded_bytes() >= FLUSH_BYTES
+            || self.replies.encoded_bytes() >= FRUGAL_FLUSH_BYTES
+                && self.server.clients.must_be_frugal()
     }
 
     /// Whether the batch has to pass a turnstile.
     #[inline]
     pub(super) fn must_queue(&self) -> bool {
-        HEADROOM.is_limited() && (self.batch_bytes() >= STEP || self.server.clients.is_crowded())
+        HEADROOM.is_limited()
+            && (self.requests.pending_bytes() >= STEP || self.server.clients.is_crowded())
     }
 
     /// Serves a batch once few others are served that are large, or of a crowd.
@@ -80,19 +82,10 @@ impl Connection {
         node: &Arc<Node>,
         stream: &mut Stream,
     ) -> Result<(), End> {
-        let (server, bytes) = (self.server.clone(), self.batch_bytes());
+        let (server, bytes) = (self.server.clone(), self.requests.pending_bytes());
         // Boxed when it begins: thousands may wait here.
         let batch = async { Box::pin(self.serve_batch(node, stream)).await };
-        let clients = &server.clients;
-        if bytes >= STEP {
-            clients.large_batches.pass_bytes(bytes, batch).await
-        } else {
-            clients.crowd.pass(batch).await
-        }
-    }
-
-    fn batch_bytes(&self) -> usize {
-        self.input.len() + self.decoder.held()
+        server.clients.throttle(bytes, batch).await
     }
 }
 

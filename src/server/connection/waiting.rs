@@ -46,32 +46,6 @@ impl Waiting {
 }
 
 impl Connection {
-    /// How a command is to wait if it finds nothing; none if it does not.
-    pub(super) fn may_wait(
-        &self,
-        spec: Option<&'static Spec>,
-        args: &Arguments,
-    ) -> Option<Waiting> {
-        let spec = spec?;
-        let call = Call { spec, args };
-        let (inner, quorum) = match Prefixed::of(&call) {
-            Some(prefixed) => (prefixed.inner, prefixed.quorum.or(self.session.quorum)),
-            None => (call, self.session.quorum),
-        };
-        let waits = inner
-            .spec
-            .waits
-            .filter(|_| inner.spec.allows(inner.args.len()))?;
-        let timeout = (waits.timeout)(&inner).ok()??;
-        let args = inner.args.iter().cloned().collect();
-        Some(Waiting {
-            spec,
-            task: Task::new(inner.spec, args, self.session.db, quorum),
-            timeout,
-            held: None,
-        })
-    }
-
     /// Waits until the command has something, its time is over, or it is unblocked; then its reply
     /// stands in the buffer.
     pub(super) async fn wait(&mut self, waiting: Waiting, stream: &mut Stream) -> Result<(), End> {
@@ -115,14 +89,14 @@ impl Connection {
                 waited = &mut waited => break waited,
                 read = self.read(stream) => {
                     read?;
-                    self.put_invalidations();
-                    if !self.output.is_empty() {
+                    self.encode_invalidations();
+                    if self.replies.encoded_bytes() > 0 {
                         self.write(stream).await?;
                     }
                 }
                 () = async { if let Some(inbox) = &inbox { inbox.rung().await } }, if inbox.is_some() => {
                     if let Some(inbox) = &inbox {
-                        self.write_heard(stream, inbox).await?;
+                        self.write_pushes(stream, inbox).await?;
                     }
                 }
             }
@@ -135,7 +109,7 @@ impl Connection {
         };
         // What it waited is nothing that the node took.
         let began = Instant::now();
-        self.put(
+        self.complete(
             finished,
             Running {
                 spec: ran,
@@ -150,6 +124,32 @@ impl Connection {
     }
 }
 
+/// How a command is to wait if it finds nothing; none if it does not.
+pub(super) fn may_wait(
+    session: &Session,
+    spec: Option<&'static Spec>,
+    args: &Arguments,
+) -> Option<Waiting> {
+    let spec = spec?;
+    let call = Call { spec, args };
+    let (inner, quorum) = match Prefixed::of(&call) {
+        Some(prefixed) => (prefixed.inner, prefixed.quorum.or(session.quorum)),
+        None => (call, session.quorum),
+    };
+    let waits = inner
+        .spec
+        .waits
+        .filter(|_| inner.spec.allows(inner.args.len()))?;
+    let timeout = (waits.timeout)(&inner).ok()??;
+    let args = inner.args.iter().cloned().collect();
+    Some(Waiting {
+        spec,
+        task: Task::new(inner.spec, args, session.db, quorum),
+        timeout,
+        held: None,
+    })
+}
+
 async fn timeout_elapsed(timeout: BlockTimeout) {
     /// A timeout that is endless in practice, and still fits a timer.
     const LONGEST: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -161,25 +161,8 @@ async fn timeout_elapsed(timeout: BlockTimeout) {
 
 /// Resolves, with the error, when the user has lost the right to a command that waits.
 async fn forbidden(server: &Server, mut session: Session, task: Task) -> String {
-    let mut changes = server.users_changed.subscribe();
-    loop {
-        server.refresh(&mut session);
-        if let Err(denial) = session.may(
-            &Call {
-                spec: task.spec,
-                args: &task.args,
-            },
-            task.db,
-        ) {
-            server.stats.rejected(task.spec);
-            return server.deny(
-                &session,
-                &task.spec.full_name(),
-                &denial,
-                CallSite::TopLevel,
-            );
-        }
-        // The sender lives as long as the server.
-        let _ = changes.changed().await;
-    }
+    let denial = server.revoked(&mut session, &task.call(), task.db).await;
+    server.stats.rejected(task.spec);
+    let command = task.spec.full_name();
+    server.deny(&session, &command, &denial, CallSite::TopLevel)
 }

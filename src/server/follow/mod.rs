@@ -18,6 +18,7 @@ use super::clients::Client;
 use super::{Server, run_id};
 use crate::base::crc64;
 use crate::base::num::parse_u64;
+use crate::base::timeouts::server::FOLLOWER_TIMEOUT;
 use crate::base::version::redis_version;
 use crate::commands::core::session::ClientMode;
 use crate::commands::node::follow::Follower;
@@ -34,15 +35,13 @@ use crate::tls::Stream;
 const ROUND_EVERY: Duration = Duration::from_millis(20);
 /// How often a waiting follower hears from this node, and how often the functions are compared.
 const TICK: Duration = Duration::from_secs(1);
-/// How long a follower may neither read nor speak: Redis' default `repl-timeout`.
-const SILENCE: Duration = Duration::from_secs(60);
 
 /// Why a follower is served no longer.
 #[derive(Debug, thiserror::Error)]
 enum FollowError {
     #[error("it has closed the connection")]
     Closed,
-    #[error("it has read nothing for {} seconds", SILENCE.as_secs())]
+    #[error("it has read nothing for {} seconds", FOLLOWER_TIMEOUT.as_secs())]
     Stalled,
     #[error("its user has lost the right to follow")]
     Denied,
@@ -59,7 +58,7 @@ struct Sender<'a> {
     wants: Follower,
     writer: WriteHalf<&'a mut Stream>,
     /// Set when the follower speaks. A replica that loads its snapshot reads nothing, and sends line feeds.
-    heard: &'a AtomicBool,
+    has_sent: &'a AtomicBool,
     /// Whether the snapshot has begun, so that an error can no longer be told.
     has_begun: bool,
     /// The functions that the follower has.
@@ -84,20 +83,20 @@ impl Server {
             ScanScope::Everywhere
         };
         let (reader, writer) = tokio::io::split(stream);
-        let heard = AtomicBool::new(false);
+        let has_sent = AtomicBool::new(false);
         let coordinator = self.node().coordinator.clone();
         let mut sender = Sender {
             coordinator,
             client,
             wants,
             writer,
-            heard: &heard,
+            has_sent: &has_sent,
             has_begun: false,
             libraries: Vec::new(),
         };
         let ended = tokio::select! {
             ended = sender.run(scope) => ended,
-            ended = listen(reader, client, &heard) => ended,
+            ended = listen(reader, client, &has_sent) => ended,
             () = self.lose_right(session.clone()) => Err(FollowError::Denied),
         };
         match ended {
@@ -118,21 +117,10 @@ impl Server {
 
     /// Resolves when the session's user may no longer send the command by which it began to follow.
     async fn lose_right(&self, mut session: Session) {
-        let mut changes = self.users_changed.subscribe();
-        let Some(spec) = session
-            .follower
-            .command
-            .and_then(|name| find(name.as_bytes()))
-        else {
-            return;
-        };
-        loop {
-            self.refresh(&mut session);
-            if session.may(&Call { spec, args: &[] }, session.db).is_err()
-                || changes.changed().await.is_err()
-            {
-                return;
-            }
+        let (command, db) = (session.follower.command, session.db);
+        if let Some(spec) = command.and_then(|name| find(name.as_bytes())) {
+            self.revoked(&mut session, &Call { spec, args: &[] }, db)
+                .await;
         }
     }
 }
@@ -141,7 +129,7 @@ impl Server {
 async fn listen(
     mut reader: ReadHalf<&mut Stream>,
     client: &Client,
-    heard: &AtomicBool,
+    has_sent: &AtomicBool,
 ) -> Result<(), FollowError> {
     let mut decoder = Decoder::new(Limits {
         authenticated: false,
@@ -149,7 +137,7 @@ async fn listen(
     });
     let mut input = BytesMut::new();
     while reader.read_buf(&mut input).await? > 0 {
-        heard.store(true, Ordering::Relaxed);
+        has_sent.store(true, Ordering::Relaxed);
         while let Some(args) = decoder
             .decode(&mut input)
             .map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?
@@ -349,10 +337,10 @@ impl Sender<'_> {
             self.writer.flush().await
         });
         loop {
-            self.heard.store(false, Ordering::Relaxed);
-            match timeout(SILENCE, &mut writing).await {
+            self.has_sent.store(false, Ordering::Relaxed);
+            match timeout(FOLLOWER_TIMEOUT, &mut writing).await {
                 Ok(written) => return Ok(written?),
-                Err(_) if self.heard.load(Ordering::Relaxed) => {}
+                Err(_) if self.has_sent.load(Ordering::Relaxed) => {}
                 Err(_) => return Err(FollowError::Stalled),
             }
         }

@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::MigrateError;
+use crate::base::timeouts::server::MIGRATE_IDLE_TIMEOUT;
 use crate::commands::dump::migrate::{MigrateTarget, Migration};
 use crate::resp::Reply;
 use crate::resp::client_side::{encode_command, read_reply};
@@ -18,7 +19,6 @@ use crate::tls::{Stream, Tls};
 
 /// How many unused connections are kept, and how long: as in Redis.
 const MAX_IDLE: usize = 64;
-const IDLE_FOR: Duration = Duration::from_secs(10);
 /// The timeout applies to each so many bytes that are written.
 const WRITE_BYTES: usize = 64 << 10;
 const MAX_REPLY_BYTES: u64 = 4096;
@@ -94,9 +94,10 @@ impl LinkPool {
 
 async fn close_old(idle: Arc<Mutex<Idle>>) {
     loop {
-        sleep(IDLE_FOR / 10).await;
+        sleep(MIGRATE_IDLE_TIMEOUT / 10).await;
         let mut idle = idle.lock();
-        idle.links.retain(|(_, since)| since.elapsed() < IDLE_FOR);
+        idle.links
+            .retain(|(_, since)| since.elapsed() < MIGRATE_IDLE_TIMEOUT);
         if idle.links.is_empty() {
             idle.has_reaper = false;
             return;

@@ -1,7 +1,5 @@
 //! What this node knows of itself, put together for INFO, MEMORY, LATENCY and their kin.
 
-use std::collections::BTreeMap;
-
 use super::stats::{CommandStats, Stats, Sum};
 use super::system::{self, Process};
 use crate::base::id::{Db, NodeId, Region};
@@ -17,14 +15,14 @@ use crate::metrics::{self, BUCKETS_US};
 use crate::node::Node;
 use crate::replica::HintStats;
 use crate::server::Server;
-use crate::storage::FORMAT_VERSION;
-use crate::storage::StoreUsage;
+use crate::server::layouts::to_take_over;
+use crate::storage::{FORMAT_VERSION, StoreUsage};
 
 /// Collects all facts of this node.
 pub fn of(server: &Server) -> Facts {
     let process = Process::read();
     let usage = server.node().replica().store().usage();
-    let keyspace = server.keyspace();
+    let keyspace = server.sampler.keyspace();
     Facts {
         server: server_facts(server),
         clients: clients(server),
@@ -36,7 +34,7 @@ pub fn of(server: &Server) -> Facts {
         replication: followers(server),
         cpu: process.cpu(),
         commands: commands(server),
-        errors: errors(&server.stats),
+        errors: server.stats.errors(),
         own: own(server, &usage, &process, &keyspace),
         keyspace,
     }
@@ -74,6 +72,7 @@ pub fn cluster(node: &Node) -> ClusterFacts {
         .nodes
         .values()
         .filter(|standing| standing.member.cluster_port > 0);
+    let ids: Vec<NodeId> = members.clone().map(|it| it.member.id).collect();
     let nodes: Vec<ClusterNode> = members
         .map(|Standing { member, live, .. }| ClusterNode {
             // A node's own id, filled up to the length that clients know.
@@ -87,12 +86,7 @@ pub fn cluster(node: &Node) -> ClusterFacts {
             myself: member.id == view.me,
         })
         .collect();
-    let ids: Vec<NodeId> = view
-        .nodes
-        .values()
-        .filter(|standing| standing.member.cluster_port > 0)
-        .map(|standing| standing.member.id)
-        .collect();
+
     let place = |id: NodeId| ids.iter().position(|known| *known == id);
     let slots = view
         .slots
@@ -156,7 +150,7 @@ fn clients(server: &Server) -> ClientsFacts {
 fn memory(server: &Server, process: &Process) -> MemoryFacts {
     let facts = system::allocator();
     let (peak, startup) = {
-        let mut samples = server.samples.lock();
+        let mut samples = server.sampler.samples();
         (samples.note_memory(facts.used), samples.startup)
     };
     let total_system = system::total_memory();
@@ -194,7 +188,7 @@ fn persistence(server: &Server, usage: &StoreUsage) -> PersistenceFacts {
     PersistenceFacts {
         loading: server.is_starting(),
         unsynced_changes: committer.last().0.saturating_sub(committer.synced().0),
-        last_sync_s: server.synced_s(server.samples.lock().synced_s),
+        last_sync_s: server.sampler.synced_s(server.sampler.samples().synced_s),
         writable: server.node().replica().intake().check_healthy().is_ok(),
         disk_bytes: usage.disk_bytes,
         buffered_bytes: committer.bytes_pending() as u64,
@@ -206,7 +200,7 @@ fn stats(server: &Server) -> StatsFacts {
     let stats = &server.stats;
     let [channels, patterns, shards] = server.pubsub.counts();
     let (commands_per_s, input_per_s, output_per_s) = {
-        let samples = server.samples.lock();
+        let samples = server.sampler.samples();
         (
             samples.commands_per_s,
             samples.input_per_s,
@@ -232,19 +226,10 @@ fn stats(server: &Server) -> StatsFacts {
         expired_keys: metrics::EXPIRED_KEYS.get(),
         keyspace_hits: stats.total(|all| &all.hits),
         keyspace_misses: stats.total(|all| &all.misses),
-        error_replies: errors(stats).into_iter().map(|(_, count)| count).sum(),
+        error_replies: stats.errors().into_iter().map(|(_, count)| count).sum(),
         reads: stats.total(|all| &all.reads),
         writes: stats.total(|all| &all.writes),
     }
-}
-
-fn errors(stats: &Stats) -> Vec<(String, u64)> {
-    let sorted: BTreeMap<String, u64> = stats
-        .errors
-        .iter()
-        .map(|entry| (entry.key().clone(), *entry.value()))
-        .collect();
-    sorted.into_iter().collect()
 }
 
 fn commands(server: &Server) -> Vec<CommandFacts> {
@@ -330,8 +315,9 @@ fn own(
     process: &Process,
     keyspace: &[KeyspaceFacts],
 ) -> Vec<(&'static str, String)> {
-    let mut facts = identity(server);
-    facts.extend(place(server));
+    let node = &server.node();
+    let mut facts = identity(server, node);
+    facts.extend(place(server, node));
     facts.push((
         "keys_with_siblings",
         keyspace
@@ -342,27 +328,27 @@ fn own(
     ));
     facts.extend(disk(server, usage, process));
     facts.extend(replication());
-    facts.extend(health(server));
+    facts.extend(health(node));
     facts.extend(server.readiness_facts());
     facts.extend(server.backup_facts());
-    facts.extend(background(server));
+    facts.extend(background(node));
     facts
 }
 
-fn identity(server: &Server) -> Vec<(&'static str, String)> {
+fn identity(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
     let config = server.settings.config();
-    let member = server.node().member();
+    let member = node.member();
     let text =
         |get: fn(crate::cluster::Member) -> String| member.clone().map(get).unwrap_or_default();
     vec![
         ("redynamo_version", OWN_VERSION.to_owned()),
         ("redynamo_commit", OWN_COMMIT.to_owned()),
         ("redynamo_data_format", FORMAT_VERSION.to_string()),
-        ("node_id", server.node().me.to_string()),
+        ("node_id", node.me.to_string()),
         ("node_name", text(|member| member.name)),
         ("zone", text(|member| member.zone)),
-        ("actor_id", server.node().replica().actor().to_string()),
-        ("cluster_id", server.node().membership().cluster.to_string()),
+        ("actor_id", node.replica().actor().to_string()),
+        ("cluster_id", node.membership().cluster.to_string()),
         ("cluster_name", config.cluster_name.clone()),
         (
             "certificate_seconds_left",
@@ -375,10 +361,10 @@ fn identity(server: &Server) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn place(server: &Server) -> Vec<(&'static str, String)> {
-    let census = Census::of(server);
-    let layout = server.node().coordinator.view.load().ring.clone();
-    let (left, eta) = server.to_take_over();
+fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
+    let census = Census::of(node);
+    let layout = node.coordinator.view.load().ring.clone();
+    let (left, eta) = to_take_over(node);
     vec![
         ("transfer_partitions_left", left.to_string()),
         (
@@ -387,24 +373,17 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
         ),
         (
             "spanning_script",
-            server
-                .node()
-                .coordinator
+            node.coordinator
                 .steps
                 .busiest_spanning_script()
                 .map_or_else(String::new, |(name, runs)| {
                     format!("{},{runs}", name.escape_ascii())
                 }),
         ),
-        (
-            "ready",
-            u8::from(server.node().is_ready() && !server.is_starting()).to_string(),
-        ),
+        ("ready", flag(node.is_ready() && !server.is_starting())),
         (
             "writes_refused",
-            server
-                .node()
-                .replica()
+            node.replica()
                 .intake()
                 .check_healthy()
                 .err()
@@ -412,14 +391,8 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
         ),
         ("nodes", census.nodes.to_string()),
         ("nodes_live", census.live.to_string()),
-        (
-            "lonely",
-            u8::from(server.node().members.is_lonely()).to_string(),
-        ),
-        (
-            "layout_disputes",
-            server.node().gossip.disputed().len().to_string(),
-        ),
+        ("lonely", flag(node.members.is_lonely())),
+        ("layout_disputes", node.gossip.disputed().len().to_string()),
         ("replicas", layout.layout().replicas().all().to_string()),
         ("database_replicas", layout.layout().replicas().own_text()),
         ("partitions", layout.partitions().count().to_string()),
@@ -428,7 +401,7 @@ fn place(server: &Server) -> Vec<(&'static str, String)> {
         ("partitions_unsettled", census.catching_up.to_string()),
         (
             "layout_changing",
-            u8::from(server.node().coordinator.view.load().epoch.is_changing()).to_string(),
+            flag(node.coordinator.view.load().epoch.is_changing()),
         ),
         ("layout_version", layout.layout().version().to_string()),
         ("layout_hash", format!("{:032x}", layout.hash())),
@@ -465,7 +438,7 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
     numbers
         .into_iter()
         .map(|(name, value)| (name, value.to_string()))
-        .chain(server.damage_facts())
+        .chain(server.scrubs.damage_facts())
         .collect()
 }
 
@@ -514,17 +487,17 @@ fn replication() -> Vec<(&'static str, String)> {
 }
 
 /// What an operator looks at first: what is owed to others, and whether this node is well.
-fn health(server: &Server) -> Vec<(&'static str, String)> {
-    let (node, stats) = (&server.node(), server.node().replica().hints().stats());
+fn health(node: &Node) -> Vec<(&'static str, String)> {
+    let stats = node.replica().hints().stats();
     let sum = |of: fn(&HintStats) -> u64| stats.values().map(of).sum::<u64>().to_string();
     let status = node.sync_schedule.sync_status();
-    let flag = |yes: bool| u8::from(yes).to_string();
+
     let oldest = stats
         .values()
         .map(|stats| stats.oldest_ms)
         .filter(|ms| *ms > 0)
         .min();
-    let age = oldest.map_or(0, |ms| server.now_ms().saturating_sub(ms) / 1000);
+    let age = oldest.map_or(0, |ms| system::now_ms().saturating_sub(ms) / 1000);
     vec![
         ("counted", flag(node.health().votes)),
         ("amnesiac", flag(node.replica().identity().is_amnesiac())),
@@ -552,8 +525,8 @@ fn health(server: &Server) -> Vec<(&'static str, String)> {
     ]
 }
 
-fn background(server: &Server) -> Vec<(&'static str, String)> {
-    let slice = server.node().coordinator.throttle.slice();
+fn background(node: &Node) -> Vec<(&'static str, String)> {
+    let slice = node.coordinator.throttle.slice();
     let micros =
         |time: Option<std::time::Duration>| time.map_or(0, |time| time.as_micros()).to_string();
     vec![
@@ -564,15 +537,18 @@ fn background(server: &Server) -> Vec<(&'static str, String)> {
         ("foreground_limit_us", micros(slice.limit)),
         (
             "background_waited_ms",
-            server
-                .node()
-                .coordinator
+            node.coordinator
                 .throttle
                 .throttled()
                 .as_millis()
                 .to_string(),
         ),
     ]
+}
+
+/// A boolean as `INFO` shows it.
+pub fn flag(yes: bool) -> String {
+    u8::from(yes).to_string()
 }
 
 /// Nodes and partitions as this node sees them now.
@@ -596,8 +572,8 @@ pub struct Census {
 
 impl Census {
     /// Counts them.
-    pub fn of(server: &Server) -> Census {
-        let coordinator = server.node().coordinator.clone();
+    pub fn of(node: &Node) -> Census {
+        let coordinator = &node.coordinator;
         let view = coordinator.view.load_full();
         let partitions = || view.ring.partitions().iter();
         let coordinated =
@@ -630,6 +606,8 @@ impl Census {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::commands::find;
     use crate::commands::node::info::render;

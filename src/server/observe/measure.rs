@@ -5,15 +5,19 @@ mod exporter;
 use std::time::Duration;
 
 use super::facts::Census;
-use super::stats::Sum;
-use super::system::{self, Process};
+use super::sampler::Sampler;
+use super::slow::SlowLog;
+use super::stats::{Stats, Sum};
+use super::system::{self, Process, now_ms};
 use crate::base::id::Db;
 use crate::commands::Spec;
-use crate::commands::core::host::Host;
 use crate::commands::core::spec::Flags;
 use crate::commands::node::info::OWN_VERSION;
+use crate::config::Config;
 use crate::metrics::{self as m, BUCKETS_US, MetricsPage, Timings};
+use crate::node::Node;
 use crate::replication::repair::throttle::ThrottleReason;
+use crate::server::layouts::to_take_over;
 use crate::server::{DiskSpace, Server};
 use crate::storage::StoreUsage;
 
@@ -23,7 +27,7 @@ const CLASSES: [&str; 3] = ["read", "write", "other"];
 impl Server {
     /// Everything that Prometheus may know. Looks at files and takes locks: off the threads that serve sockets.
     pub fn metrics(&self) -> String {
-        let mut page = MetricsPage::new();
+        let (node, mut page) = (&self.node(), MetricsPage::new());
         m::COUNTS
             .iter()
             .for_each(|count| page.count(count.metric(), &[], count.get()));
@@ -35,17 +39,18 @@ impl Server {
         m::TIMES
             .iter()
             .for_each(|times| page.histogram(times.metric(), times.all()));
-        self.identity(&mut page);
-        self.commands(&mut page);
+        identity(node, &self.settings.config(), &mut page);
+        commands(&self.stats, &self.slow, &mut page);
         self.connections(&mut page);
-        self.cluster(&mut page);
-        self.background(&mut page);
-        self.standing(&mut page);
-        self.peers(&mut page);
-        self.keys(&mut page);
-        self.commits(&mut page);
+        cluster(node, &mut page);
+        background(node, &mut page);
+        standing(node, &mut page);
+        peers(node, &mut page);
+        keys(&self.sampler, &mut page);
+        commits(node, &mut page);
         storage(&self.node().replica().store().usage(), &mut page);
-        self.disk(&mut page);
+        let space = self.disk.lock().clone();
+        disk(node, space, &mut page);
         self.backup_age(&mut page);
         process(&Process::read(), &mut page);
         if self.settings.config().metrics_redis_compat {
@@ -54,111 +59,33 @@ impl Server {
         page.render()
     }
 
-    fn identity(&self, page: &mut MetricsPage) {
-        let member = self.node().member();
-        let (name, zone) = member
-            .map(|member| (member.name, member.zone))
-            .unwrap_or_default();
-        let (id, config) = (self.node().me.to_string(), self.settings.config());
-        page.whole(&m::BUILD_INFO, &[OWN_VERSION], 1);
-        page.whole(&m::NODE_INFO, &[&id, &name, &zone, &config.cluster_name], 1);
-        page.whole(&m::READY, &[], self.node().is_ready().into());
-        page.whole(
-            &m::WRITABLE,
-            &[],
-            self.node()
-                .replica()
-                .intake()
-                .check_healthy()
-                .is_ok()
-                .into(),
-        );
-        page.whole(&m::MEMORY_ALLOCATED, &[], system::allocated());
-    }
-
-    fn commands(&self, page: &mut MetricsPage) {
-        for (spec, stats) in self.stats.commands() {
-            let (name, failed) = (spec.full_name(), stats.failed.get());
-            let outcomes = [
-                ("ok", stats.calls.get().saturating_sub(failed)),
-                ("error", failed),
-                ("rejected", stats.rejected.get()),
-            ];
-            for (outcome, count) in outcomes.into_iter().filter(|(_, count)| *count > 0) {
-                page.count(&m::COMMANDS, &[&name, outcome], count);
-            }
-        }
-        page.count(
-            &m::COMMANDS,
-            &["unknown", "rejected"],
-            self.stats.total(|all| &all.unknown_commands),
-        );
-        self.stats
-            .known_errors()
-            .into_iter()
-            .for_each(|(code, count)| page.count(&m::ERRORS, &[code], count));
-        page.histogram(
-            &m::COMMAND_DURATION,
-            CLASSES.map(|class| ([class], self.timings(class))),
-        );
-        page.count(&m::KEY_HITS, &[], self.stats.total(|all| &all.hits));
-        page.count(&m::KEY_MISSES, &[], self.stats.total(|all| &all.misses));
-        page.whole(&m::SLOW_COMMANDS, &[], self.slow.len() as u64);
-    }
-
-    /// How long the commands of a class took.
-    fn timings(&self, class: &str) -> Timings {
-        let mut counts = [0; BUCKETS_US.len() + 1];
-        let mut micros = 0;
-        for (_, stats) in self
-            .stats
-            .commands()
-            .filter(|(spec, _)| class_of(spec) == class)
-        {
-            counts
-                .iter_mut()
-                .zip(&stats.buckets)
-                .for_each(|(count, more): (&mut u64, &Sum)| *count += more.get());
-            micros += stats.usec.get();
-        }
-        Timings::of(&counts, micros)
-    }
-
     fn connections(&self, page: &mut MetricsPage) {
         let stats = &self.stats;
-        page.whole(&m::CONNECTIONS, &[], self.clients.len() as u64);
-        page.whole(
+        page.set(&m::CONNECTIONS, self.clients.len());
+        page.set(
             &m::CONNECTIONS_LIMIT,
-            &[],
-            self.clients.limit(&self.settings.config()) as u64,
+            self.clients.limit(&self.settings.config()),
         );
-        page.count(
+        page.set(
             &m::CONNECTIONS_ACCEPTED,
-            &[],
             stats.total(|all| &all.connections),
         );
-        page.count(
+        page.set(
             &m::CONNECTIONS_REJECTED,
-            &[],
             stats.total(|all| &all.rejected_connections),
         );
-        page.whole(&m::CERTIFICATE_EXPIRY, &[], self.tls.expires().unwrap_or(0));
-        page.whole(&m::PLAIN_LINKS, &[], self.tls.plain_links());
-        page.count(
-            &m::CLIENT_INPUT_BYTES,
-            &[],
-            stats.total(|all| &all.input_bytes),
-        );
-        page.count(
+        page.set(&m::CERTIFICATE_EXPIRY, self.tls.expires().unwrap_or(0));
+        page.set(&m::PLAIN_LINKS, self.tls.plain_links());
+        page.set(&m::CLIENT_INPUT_BYTES, stats.total(|all| &all.input_bytes));
+        page.set(
             &m::CLIENT_OUTPUT_BYTES,
-            &[],
             stats.total(|all| &all.output_bytes),
         );
     }
 
     /// The age of the last good backup in seconds, and the age that the schedule allows: 0 without one.
     fn backup_age_and_limit(&self) -> (u64, u64) {
-        let (last, now) = (self.node().backups.last_backup(), self.now_ms() / 1000);
+        let (last, now) = (self.node().backups.last_backup(), now_ms() / 1000);
         let good = last.good_ms.map(|ms| ms / 1000);
         // The backup of the latest scheduled time may still be running, so the one before it sets the limit.
         let config = self.settings.config();
@@ -192,214 +119,245 @@ impl Server {
             self.node().backups.last_backup(),
             self.backup_age_and_limit(),
         );
-        page.whole(&m::BACKUP_AGE, &[], age);
-        page.whole(&m::BACKUP_AGE_LIMIT, &[], limit);
-        page.whole(&m::BACKUP_TIME, &[], last.good_ms.unwrap_or(0) / 1000);
-        page.whole(
-            &m::BACKUP_FAILED,
-            &[],
-            (last.failed || last.incomplete).into(),
-        );
+        page.set(&m::BACKUP_AGE, age);
+        page.set(&m::BACKUP_AGE_LIMIT, limit);
+        page.set(&m::BACKUP_TIME, last.good_ms.unwrap_or(0) / 1000);
+        page.set(&m::BACKUP_FAILED, last.failed || last.incomplete);
     }
+}
 
-    fn cluster(&self, page: &mut MetricsPage) {
-        let census = Census::of(self);
-        let ring = self.node().coordinator.view.load().ring.clone();
-        page.whole(&m::NODES, &["live"], census.live);
-        page.whole(
-            &m::NODES,
-            &["down"],
-            census.nodes.saturating_sub(census.live),
-        );
-        page.whole(&m::LONELY, &[], self.node().members.is_lonely().into());
-        page.whole(
-            &m::LAYOUT_DISPUTES,
-            &[],
-            self.node().gossip.disputed().len() as u64,
-        );
-        page.whole(&m::REPLICAS, &[], ring.layout().replicas().all().into());
-        for db in (0..self.node().options().databases).map(|db| db as u8) {
-            page.whole(
-                &m::DATABASE_REPLICAS,
-                &[&db.to_string()],
-                ring.layout().replicas().of(Db(db)).into(),
-            );
-        }
-        page.whole(&m::PARTITIONS, &["owned"], census.owned);
-        page.whole(&m::PARTITIONS, &["coordinated"], census.coordinated);
-        page.whole(&m::PARTITIONS_UNSETTLED, &[], census.catching_up);
-        page.whole(&m::PARTITIONS_SHORT, &[], census.short);
-        page.whole(&m::PARTITIONS_WITHOUT_QUORUM, &[], census.without_quorum);
-        page.whole(&m::LAYOUT_VERSION, &[], ring.layout().version());
-        let (left, eta) = self.to_take_over();
-        page.whole(&m::TRANSFERS_LEFT, &[], left);
-        page.gauge(
-            &m::TRANSFERS_ETA,
-            &[],
-            eta.unwrap_or_default().as_secs_f64(),
-        );
-        let members = self.node().membership();
-        page.whole(&m::LAYOUT_LATEST, &[], members.latest().version());
-        page.whole(&m::LAYOUT_LEFT, &[], members.left().len() as u64);
-    }
+fn disk(node: &Node, space: DiskSpace, page: &mut MetricsPage) {
+    let DiskSpace { free, size, least } = space;
+    page.set(&m::DISK_FREE_BYTES, free);
+    page.set(&m::DISK_SIZE_BYTES, size);
+    page.set(&m::DISK_LEAST_BYTES, least);
+    let fill = node.evictor.fill();
+    page.set(&m::DATA_BYTES, fill.data);
+    page.set(&m::DATA_LIMIT_BYTES, fill.bound().unwrap_or(0));
+}
 
-    fn background(&self, page: &mut MetricsPage) {
-        let throttle = &self.node().coordinator.throttle;
-        let slice = throttle.slice();
-        let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
-        page.whole(&m::THROTTLE_SLICE, &[], slice.bytes_per_s);
-        for reason in ThrottleReason::ALL {
-            page.whole(
-                &m::THROTTLE_REASON,
-                &[reason.name()],
-                (slice.reason == reason).into(),
-            );
-        }
-        page.fractions(&m::THROTTLE_THROTTLED, throttle.throttled().as_secs_f64());
-        page.gauge(&m::FOREGROUND, &[], seconds(slice.foreground));
-        page.gauge(&m::FOREGROUND_CALM, &[], seconds(slice.calm));
-        page.gauge(&m::FOREGROUND_LIMIT, &[], seconds(slice.limit));
-    }
+fn identity(node: &Node, config: &Config, page: &mut MetricsPage) {
+    let member = node.member();
+    let (name, zone) = member
+        .map(|member| (member.name, member.zone))
+        .unwrap_or_default();
+    let id = node.me.to_string();
+    page.whole(&m::BUILD_INFO, &[OWN_VERSION], 1);
+    page.whole(&m::NODE_INFO, &[&id, &name, &zone, &config.cluster_name], 1);
+    page.set(&m::READY, node.is_ready());
+    page.set(
+        &m::WRITABLE,
+        node.replica().intake().check_healthy().is_ok(),
+    );
+    page.set(&m::MEMORY_ALLOCATED, system::allocated());
+}
 
-    /// Adds the metrics of this node's own state.
-    fn standing(&self, page: &mut MetricsPage) {
-        let node = self.node();
-        page.whole(&m::COUNTED, &[], node.health().votes.into());
-        page.whole(
-            &m::AMNESIAC,
-            &[],
-            node.replica().identity().is_amnesiac().into(),
-        );
-        let damage = node.replica().damage();
-        page.whole(
-            &m::DAMAGED,
-            &[],
-            damage.parts().len() as u64 + u64::from(damage.is_refilling()),
-        );
-        page.whole(&m::ALONE, &[], node.members.is_lonely().into());
-        page.gauge(
-            &m::CLOCK_SKEW_LIMIT,
-            &[],
-            node.options().max_skew.as_secs_f64(),
-        );
-        let status = node.sync_schedule.sync_status();
-        page.gauge(
-            &m::UNVERIFIED_OLDEST,
-            &[],
-            status.oldest.map_or(0.0, |pair| pair.age.as_secs_f64()),
-        );
-        page.whole(
-            &m::UNVERIFIED_OVERDUE,
-            &["live"],
-            status.overdue_live as u64,
-        );
-        page.whole(
-            &m::UNVERIFIED_OVERDUE,
-            &["down"],
-            status.overdue.saturating_sub(status.overdue_live) as u64,
-        );
-    }
-
-    /// Series by node: as many as there are members, under the names that the operator gave them.
-    fn peers(&self, page: &mut MetricsPage) {
-        let view = self.node().coordinator.view.load_full();
-        let (hints, opinions) = (
-            self.node().replica().hints().stats(),
-            self.node().liveness.opinions(),
-        );
-        for standing in view
-            .nodes
-            .values()
-            .filter(|standing| standing.member.id != view.me)
-        {
-            let (id, name) = (standing.member.id, standing.member.name.as_str());
-            let hints = hints.get(&id).copied().unwrap_or_default();
-            page.whole(&m::HINTS_PENDING, &[name], hints.count);
-            page.whole(&m::HINTS_BYTES, &[name], hints.bytes);
-            page.gauge(
-                &m::HINTS_OLDEST,
-                &[name],
-                age_s(hints.oldest_ms, self.now_ms()),
-            );
-            page.whole(&m::PEER_LIVE, &[name], standing.live.into());
-            let opinion = opinions
-                .iter()
-                .find(|(of, _)| *of == id)
-                .map(|(_, opinion)| opinion);
-            page.gauge(
-                &m::PEER_PHI,
-                &[name],
-                opinion.map_or(0.0, |opinion| opinion.phi),
-            );
-            let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
-            page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
-            let pace = self.node().coordinator.peer_latencies.of(id);
-            page.gauge(
-                &m::PEER_ROUND_TRIP_MEAN,
-                &[name],
-                pace.mean().unwrap_or_default().as_secs_f64(),
-            );
-            page.gauge(
-                &m::PEER_ROUND_TRIP_P99,
-                &[name],
-                pace.p99().unwrap_or_default().as_secs_f64(),
-            );
+fn commands(stats: &Stats, slow: &SlowLog, page: &mut MetricsPage) {
+    for (spec, stats) in stats.commands() {
+        let (name, failed) = (spec.full_name(), stats.failed.get());
+        let outcomes = [
+            ("ok", stats.calls.get().saturating_sub(failed)),
+            ("error", failed),
+            ("rejected", stats.rejected.get()),
+        ];
+        for (outcome, count) in outcomes.into_iter().filter(|(_, count)| *count > 0) {
+            page.count(&m::COMMANDS, &[&name, outcome], count);
         }
     }
+    page.count(
+        &m::COMMANDS,
+        &["unknown", "rejected"],
+        stats.total(|all| &all.unknown_commands),
+    );
+    stats
+        .known_errors()
+        .into_iter()
+        .for_each(|(code, count)| page.count(&m::ERRORS, &[code], count));
+    page.histogram(
+        &m::COMMAND_DURATION,
+        CLASSES.map(|class| ([class], timings(stats, class))),
+    );
+    page.set(&m::KEY_HITS, stats.total(|all| &all.hits));
+    page.set(&m::KEY_MISSES, stats.total(|all| &all.misses));
+    page.set(&m::SLOW_COMMANDS, slow.len());
+}
 
-    /// The first database is always there, so that an empty store shows 0 and not nothing.
-    fn keys(&self, page: &mut MetricsPage) {
-        let keyspace = self.keyspace();
-        let empty = keyspace
+/// How long the commands of a class took.
+fn timings(stats: &Stats, class: &str) -> Timings {
+    let mut counts = [0; BUCKETS_US.len() + 1];
+    let mut micros = 0;
+    for (_, stats) in stats.commands().filter(|(spec, _)| class_of(spec) == class) {
+        counts
+            .iter_mut()
+            .zip(&stats.buckets)
+            .for_each(|(count, more): (&mut u64, &Sum)| *count += more.get());
+        micros += stats.usec.get();
+    }
+    Timings::of(&counts, micros)
+}
+
+/// The first database is always there, so that an empty store shows 0 and not nothing.
+fn keys(sampler: &Sampler, page: &mut MetricsPage) {
+    let keyspace = sampler.keyspace();
+    let empty = keyspace
+        .iter()
+        .all(|facts| facts.db.0 != 0)
+        .then_some((0, 0, 0, 0));
+    let known = keyspace
+        .iter()
+        .map(|facts| (facts.db.0, facts.keys, facts.expires, facts.siblings));
+    for (db, keys, expiring, siblings) in known.chain(empty) {
+        page.whole(&m::KEYS, &[&db.to_string()], keys);
+        page.whole(&m::KEYS_EXPIRING, &[&db.to_string()], expiring);
+        page.whole(&m::SIBLING_KEYS, &[&db.to_string()], siblings);
+    }
+}
+
+fn cluster(node: &Node, page: &mut MetricsPage) {
+    let census = Census::of(node);
+    let ring = node.coordinator.view.load().ring.clone();
+    page.whole(&m::NODES, &["live"], census.live);
+    page.whole(
+        &m::NODES,
+        &["down"],
+        census.nodes.saturating_sub(census.live),
+    );
+    page.set(&m::LONELY, node.members.is_lonely());
+    page.set(&m::LAYOUT_DISPUTES, node.gossip.disputed().len());
+    page.set(&m::REPLICAS, ring.layout().replicas().all());
+    for db in (0..node.options().databases).map(|db| db as u8) {
+        page.whole(
+            &m::DATABASE_REPLICAS,
+            &[&db.to_string()],
+            ring.layout().replicas().of(Db(db)).into(),
+        );
+    }
+    page.whole(&m::PARTITIONS, &["owned"], census.owned);
+    page.whole(&m::PARTITIONS, &["coordinated"], census.coordinated);
+    page.set(&m::PARTITIONS_UNSETTLED, census.catching_up);
+    page.set(&m::PARTITIONS_SHORT, census.short);
+    page.set(&m::PARTITIONS_WITHOUT_QUORUM, census.without_quorum);
+    page.set(&m::LAYOUT_VERSION, ring.layout().version());
+    let (left, eta) = to_take_over(node);
+    page.set(&m::TRANSFERS_LEFT, left);
+    page.gauge(
+        &m::TRANSFERS_ETA,
+        &[],
+        eta.unwrap_or_default().as_secs_f64(),
+    );
+    let members = node.membership();
+    page.set(&m::LAYOUT_LATEST, members.latest().version());
+    page.set(&m::LAYOUT_LEFT, members.left().len());
+}
+
+fn background(node: &Node, page: &mut MetricsPage) {
+    let throttle = &node.coordinator.throttle;
+    let slice = throttle.slice();
+    let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs_f64();
+    page.set(&m::THROTTLE_SLICE, slice.bytes_per_s);
+    for reason in ThrottleReason::ALL {
+        page.whole(
+            &m::THROTTLE_REASON,
+            &[reason.name()],
+            (slice.reason == reason).into(),
+        );
+    }
+    page.fractions(&m::THROTTLE_THROTTLED, throttle.throttled().as_secs_f64());
+    page.gauge(&m::FOREGROUND, &[], seconds(slice.foreground));
+    page.gauge(&m::FOREGROUND_CALM, &[], seconds(slice.calm));
+    page.gauge(&m::FOREGROUND_LIMIT, &[], seconds(slice.limit));
+}
+
+/// Adds the metrics of this node's own state.
+fn standing(node: &Node, page: &mut MetricsPage) {
+    page.set(&m::COUNTED, node.health().votes);
+    page.set(&m::AMNESIAC, node.replica().identity().is_amnesiac());
+    let damage = node.replica().damage();
+    page.set(
+        &m::DAMAGED,
+        damage.parts().len() as u64 + u64::from(damage.is_refilling()),
+    );
+    page.set(&m::ALONE, node.members.is_lonely());
+    page.gauge(
+        &m::CLOCK_SKEW_LIMIT,
+        &[],
+        node.options().max_skew.as_secs_f64(),
+    );
+    let status = node.sync_schedule.sync_status();
+    page.gauge(
+        &m::UNVERIFIED_OLDEST,
+        &[],
+        status.oldest.map_or(0.0, |pair| pair.age.as_secs_f64()),
+    );
+    page.whole(
+        &m::UNVERIFIED_OVERDUE,
+        &["live"],
+        status.overdue_live as u64,
+    );
+    page.whole(
+        &m::UNVERIFIED_OVERDUE,
+        &["down"],
+        status.overdue.saturating_sub(status.overdue_live) as u64,
+    );
+}
+
+/// Series by node: as many as there are members, under the names that the operator gave them.
+fn peers(node: &Node, page: &mut MetricsPage) {
+    let view = node.coordinator.view.load_full();
+    let (hints, opinions) = (node.replica().hints().stats(), node.liveness.opinions());
+    for standing in view
+        .nodes
+        .values()
+        .filter(|standing| standing.member.id != view.me)
+    {
+        let (id, name) = (standing.member.id, standing.member.name.as_str());
+        let hints = hints.get(&id).copied().unwrap_or_default();
+        page.whole(&m::HINTS_PENDING, &[name], hints.count);
+        page.whole(&m::HINTS_BYTES, &[name], hints.bytes);
+        page.gauge(&m::HINTS_OLDEST, &[name], age_s(hints.oldest_ms, now_ms()));
+        page.whole(&m::PEER_LIVE, &[name], standing.live.into());
+        let opinion = opinions
             .iter()
-            .all(|facts| facts.db.0 != 0)
-            .then_some((0, 0, 0, 0));
-        let known = keyspace
-            .iter()
-            .map(|facts| (facts.db.0, facts.keys, facts.expires, facts.siblings));
-        for (db, keys, expiring, siblings) in known.chain(empty) {
-            page.whole(&m::KEYS, &[&db.to_string()], keys);
-            page.whole(&m::KEYS_EXPIRING, &[&db.to_string()], expiring);
-            page.whole(&m::SIBLING_KEYS, &[&db.to_string()], siblings);
-        }
-    }
-
-    fn disk(&self, page: &mut MetricsPage) {
-        let DiskSpace { free, size, least } = self.disk.lock().clone();
-        page.whole(&m::DISK_FREE_BYTES, &[], free);
-        page.whole(&m::DISK_SIZE_BYTES, &[], size);
-        page.whole(&m::DISK_LEAST_BYTES, &[], least);
-        let fill = self.node().evictor.fill();
-        page.whole(&m::DATA_BYTES, &[], fill.data);
-        page.whole(&m::DATA_LIMIT_BYTES, &[], fill.bound().unwrap_or(0));
-    }
-
-    fn commits(&self, page: &mut MetricsPage) {
-        let replica = self.node().replica().clone();
-        let committer = replica.committer();
-        let totals = committer.totals();
-        let synced = committer.synced().0;
-        let committed = committer.committed().0;
-        let last = committer.last().0;
-        page.count(&m::COMMIT_BATCHES, &[], totals.batches);
-        page.count(&m::COMMIT_ROWS, &[], totals.changes);
-        page.count(&m::COMMIT_SYNCS, &[], totals.syncs);
-        page.whole(
-            &m::COMMIT_PENDING_BYTES,
-            &[],
-            committer.bytes_pending() as u64,
+            .find(|(of, _)| *of == id)
+            .map(|(_, opinion)| opinion);
+        page.gauge(
+            &m::PEER_PHI,
+            &[name],
+            opinion.map_or(0.0, |opinion| opinion.phi),
         );
-        page.whole(&m::COMMIT_PENDING, &[], last.saturating_sub(committed));
-        page.whole(&m::COMMIT_UNSYNCED, &[], committed.saturating_sub(synced));
-        page.whole(
-            &m::IN_FLIGHT_BYTES,
-            &[],
-            replica.pages().budget().used() as u64,
+        let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
+        page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
+        let pace = node.coordinator.peer_latencies.of(id);
+        page.gauge(
+            &m::PEER_ROUND_TRIP_MEAN,
+            &[name],
+            pace.mean().unwrap_or_default().as_secs_f64(),
         );
-        page.whole(&m::ROW_CACHE_BYTES, &[], replica.cache_bytes());
-        page.count(&m::ROW_CACHE_HITS, &[], replica.cache_hits());
-        page.count(&m::ROW_CACHE_MISSES, &[], replica.cache_misses());
+        page.gauge(
+            &m::PEER_ROUND_TRIP_P99,
+            &[name],
+            pace.p99().unwrap_or_default().as_secs_f64(),
+        );
     }
+}
+
+fn commits(node: &Node, page: &mut MetricsPage) {
+    let replica = node.replica().clone();
+    let committer = replica.committer();
+    let totals = committer.totals();
+    let synced = committer.synced().0;
+    let committed = committer.committed().0;
+    let last = committer.last().0;
+    page.set(&m::COMMIT_BATCHES, totals.batches);
+    page.set(&m::COMMIT_ROWS, totals.changes);
+    page.set(&m::COMMIT_SYNCS, totals.syncs);
+    page.set(&m::COMMIT_PENDING_BYTES, committer.bytes_pending());
+    page.set(&m::COMMIT_PENDING, last.saturating_sub(committed));
+    page.set(&m::COMMIT_UNSYNCED, committed.saturating_sub(synced));
+    page.set(&m::IN_FLIGHT_BYTES, replica.pages().budget().used());
+    page.set(&m::ROW_CACHE_BYTES, replica.cache_bytes());
+    page.set(&m::ROW_CACHE_HITS, replica.cache_hits());
+    page.set(&m::ROW_CACHE_MISSES, replica.cache_misses());
 }
 
 /// Seconds since a moment; 0 since none.
@@ -412,21 +370,17 @@ fn age_s(since_ms: u64, now_ms: u64) -> f64 {
 }
 
 fn storage(usage: &StoreUsage, page: &mut MetricsPage) {
-    let gauges = [
-        (&m::STORAGE_DISK_BYTES, usage.disk_bytes),
-        (&m::STORAGE_WAL_BYTES, usage.wal_bytes),
-        (&m::STORAGE_WAL_SEGMENTS, usage.wal_segments),
-        (&m::STORAGE_MEMTABLE_BYTES, usage.memtable_bytes),
-        (&m::STORAGE_FLUSHES_PENDING, usage.flushes_pending),
-        (&m::STORAGE_TABLES, usage.tables),
-        (&m::STORAGE_COMPACTIONS_RUNNING, usage.compactions_running),
-        (&m::STORAGE_CACHE_BYTES, usage.cache_bytes),
-        (&m::STORAGE_CACHE_LIMIT_BYTES, usage.cache_limit_bytes),
-    ];
-    gauges
-        .into_iter()
-        .for_each(|(metric, value)| page.whole(metric, &[], value));
-    page.count(&m::STORAGE_COMPACTIONS, &[], usage.compactions_done);
+    page.set(&m::STORAGE_DISK_BYTES, usage.disk_bytes);
+    page.set(&m::STORAGE_WAL_BYTES, usage.wal_bytes);
+    page.set(&m::STORAGE_WAL_SEGMENTS, usage.wal_segments);
+    page.set(&m::STORAGE_MEMTABLE_BYTES, usage.memtable_bytes);
+    page.set(&m::STORAGE_FLUSHES_PENDING, usage.flushes_pending);
+    page.set(&m::STORAGE_TABLES, usage.tables);
+    page.set(&m::STORAGE_COMPACTIONS_RUNNING, usage.compactions_running);
+    page.set(&m::STORAGE_CACHE_BYTES, usage.cache_bytes);
+    page.set(&m::STORAGE_CACHE_LIMIT_BYTES, usage.cache_limit_bytes);
+
+    page.set(&m::STORAGE_COMPACTIONS, usage.compactions_done);
     page.fractions(
         &m::STORAGE_COMPACTION_SECONDS,
         usage.compaction_micros as f64 / 1e6,
@@ -438,10 +392,10 @@ fn process(process: &Process, page: &mut MetricsPage) {
         &m::PROCESS_CPU_SECONDS,
         process.user_us.saturating_add(process.system_us) as f64 / 1e6,
     );
-    page.whole(&m::PROCESS_RESIDENT_BYTES, &[], process.resident);
-    page.whole(&m::PROCESS_VIRTUAL_BYTES, &[], process.virtual_memory);
-    page.whole(&m::PROCESS_OPEN_FDS, &[], process.open_fds);
-    page.whole(&m::PROCESS_MAX_FDS, &[], process.max_fds);
+    page.set(&m::PROCESS_RESIDENT_BYTES, process.resident);
+    page.set(&m::PROCESS_VIRTUAL_BYTES, process.virtual_memory);
+    page.set(&m::PROCESS_OPEN_FDS, process.open_fds);
+    page.set(&m::PROCESS_MAX_FDS, process.max_fds);
     page.gauge(&m::PROCESS_START_SECONDS, &[], process.started_s);
 }
 

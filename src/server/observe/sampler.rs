@@ -5,12 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
+use super::stats::Stats;
 use super::system;
+use super::system::now_ms;
 use crate::base::id::{Db, Region};
 use crate::commands::core::facts::KeyspaceFacts;
-use crate::commands::core::host::Host;
+use crate::node::CurrentNode;
 use crate::replica::Tally;
 use crate::server::Server;
 
@@ -107,24 +110,31 @@ impl Default for Samples {
     }
 }
 
-impl Server {
-    /// Looks once a second, for as long as the runtime lives.
-    pub async fn sample_loop(self: Arc<Self>) {
-        loop {
-            sleep(PAUSE).await;
-            self.pubsub.check_limits();
-            self.clients.wake_idle();
-            self.sample().await;
+/// Takes the samples, and counts the keys of each database.
+pub struct Sampler {
+    current: CurrentNode,
+    samples: Mutex<Samples>,
+}
+
+impl Sampler {
+    pub(in crate::server) fn new(current: &CurrentNode) -> Self {
+        Self {
+            current: current.clone(),
+            samples: Mutex::default(),
         }
     }
 
+    pub fn samples(&self) -> MutexGuard<'_, Samples> {
+        self.samples.lock()
+    }
+
     /// One look.
-    pub async fn sample(&self) {
+    pub async fn sample(&self, stats: &Stats) {
         let sums = Sums {
             at: Instant::now(),
-            commands: self.stats.total_calls(),
-            input: self.stats.total(|all| &all.input_bytes),
-            output: self.stats.total(|all| &all.output_bytes),
+            commands: stats.total_calls(),
+            input: stats.total(|all| &all.input_bytes),
+            output: stats.total(|all| &all.output_bytes),
         };
         {
             let mut samples = self.samples.lock();
@@ -132,14 +142,14 @@ impl Server {
             samples.note_memory(system::allocated());
             samples.synced_s = self.synced_s(samples.synced_s);
         }
-        if !self.node().coordinator.view.load().is_alone() {
+        if !self.current.get().coordinator.view.load().is_alone() {
             self.sample_keyspace().await;
         }
     }
 
     /// When all that had been written was last known to be on disk: now, if it is, else `before`.
     pub(super) fn synced_s(&self, before: u64) -> u64 {
-        let committer = self.node().replica().committer().clone();
+        let committer = self.current.get().replica().committer().clone();
         if committer.synced() >= committer.last() {
             system::wall().as_secs()
         } else {
@@ -150,7 +160,7 @@ impl Server {
     /// The databases that have keys: local counts on a single node, otherwise the latest sample of
     /// the cluster.
     pub(super) fn keyspace(&self) -> Vec<KeyspaceFacts> {
-        let alone = self.node().coordinator.view.load().is_alone();
+        let alone = self.current.get().coordinator.view.load().is_alone();
         let tallies = if alone {
             self.local_keyspace()
         } else {
@@ -173,7 +183,7 @@ impl Server {
 
     /// Databases with keys that this node coordinates: those of all nodes add up to the cluster's.
     pub(super) fn coordinated_keyspace(&self) -> BTreeMap<Db, Tally> {
-        let view = self.node().coordinator.view.load_full();
+        let view = self.current.get().coordinator.view.load_full();
         self.tallies(|region| view.coordinator(region.partition) == Some(view.me))
     }
 
@@ -182,7 +192,7 @@ impl Server {
     }
 
     fn tallies(&self, counts: impl Fn(Region) -> bool) -> BTreeMap<Db, Tally> {
-        let replica = self.node().replica().clone();
+        let replica = self.current.get().replica().clone();
         let mut tallies: BTreeMap<Db, Tally> = BTreeMap::new();
         let regions = replica
             .regions()
@@ -199,7 +209,7 @@ impl Server {
     /// The mean TTL of each database's expiring keys. This node's keys serve as a random sample of
     /// the cluster's.
     fn mean_ttls_ms(&self) -> BTreeMap<Db, u64> {
-        let (replica, now) = (self.node().replica().clone(), u128::from(self.now_ms()));
+        let (replica, now) = (self.current.get().replica().clone(), u128::from(now_ms()));
         let mut sums: BTreeMap<Db, (u128, u128)> = BTreeMap::new();
         for region in replica.regions() {
             let (ends, (keys, ms)) = (replica.ends(region), sums.entry(region.db).or_default());
@@ -213,7 +223,7 @@ impl Server {
     async fn sample_keyspace(&self) {
         for db in self.dbs_to_ask() {
             // What is not answered for stays as it was: a node that is away is no reason to show fewer keys.
-            if let Ok(tally) = self.node().coordinator.db_tally(db).await {
+            if let Ok(tally) = self.current.get().coordinator.db_tally(db).await {
                 self.samples.lock().keyspace.insert(db, tally);
             }
         }
@@ -222,7 +232,8 @@ impl Server {
     /// Databases that are known to have something, and one more.
     fn dbs_to_ask(&self) -> BTreeSet<Db> {
         let mut local: BTreeSet<Db> = self
-            .node()
+            .current
+            .get()
             .replica()
             .regions()
             .map(|region| region.db)
@@ -230,7 +241,7 @@ impl Server {
         local.remove(&Db::OWN);
         let mut samples = self.samples.lock();
         let next = u16::from(samples.turn) + 1;
-        samples.turn = if next < self.node().options().databases {
+        samples.turn = if next < self.current.get().options().databases {
             next as u8
         } else {
             0
@@ -241,6 +252,18 @@ impl Server {
             .filter(|(_, tally)| tally.keys > 0)
             .map(|(db, _)| *db);
         known.chain(local).chain([Db(samples.turn)]).collect()
+    }
+}
+
+impl Server {
+    /// Looks once a second, for as long as the runtime lives.
+    pub async fn sample_loop(self: Arc<Self>) {
+        loop {
+            sleep(PAUSE).await;
+            self.pubsub.check_limits();
+            self.clients.wake_idle();
+            self.sampler.sample(&self.stats).await;
+        }
     }
 }
 

@@ -18,14 +18,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use crate::base::timeouts::server::TRACE_EXPORT_TIMEOUT;
 use crate::commands::core::facts::TracedStep;
 use crate::commands::node::info::OWN_VERSION;
 use crate::config::Config;
-use crate::server::Server;
+use crate::node::CurrentNode;
 
-/// The interval between exports to the collector, and the timeout of each.
+/// The interval between exports to the collector.
 const EVERY: Duration = Duration::from_secs(2);
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// Most traces that wait for the next export; further ones are dropped.
 const MOST: usize = 1_000;
 /// Of an answer nothing but its first line is looked at.
@@ -93,25 +93,23 @@ impl Spans {
             waiting.push(followed);
         }
     }
-}
 
-impl Server {
     /// Exports traces for as long as the process runs. An unreachable collector is logged once.
-    pub async fn export_spans(self: Arc<Self>, collector: String) {
+    pub async fn export(self: Arc<Self>, current: CurrentNode, collector: String) {
         let mut well = true;
         loop {
             sleep(EVERY).await;
-            let followed = std::mem::take(&mut *self.spans.waiting.lock());
+            let followed = std::mem::take(&mut *self.waiting.lock());
             if followed.is_empty() {
                 continue;
             }
-            let name = self
-                .node()
+            let name = current
+                .get()
                 .member()
                 .map(|member| member.name)
                 .unwrap_or_default();
             let letter = letter(&followed, &name);
-            let sent = timeout(TIMEOUT, post(&collector, &letter.to_string())).await;
+            let sent = timeout(TRACE_EXPORT_TIMEOUT, post(&collector, &letter.to_string())).await;
             let sent = sent.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
             if let Err(error) = &sent
                 && well
@@ -310,7 +308,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (server, address) = (server(), listener.local_addr().unwrap().to_string());
         (0..3).for_each(|_| server.spans.take(followed()));
-        tokio::spawn(server.export_spans(address));
+        tokio::spawn(server.spans.clone().export(server.current.clone(), address));
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = Vec::new();
         while !request.ends_with(b"}]}]}") {

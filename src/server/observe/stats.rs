@@ -67,7 +67,7 @@ pub struct Stats {
     specs: Vec<&'static Spec>,
     counts: Lanes<ThreadCounts>,
     /// Error replies, by their code; beyond so many codes those that are not ours under one.
-    pub errors: dashmap::DashMap<String, u64>,
+    errors: dashmap::DashMap<String, u64>,
 }
 
 /// What one thread has counted.
@@ -194,12 +194,19 @@ impl Stats {
             .filter(|code| code.len() <= CODE_BYTES)
             .unwrap_or(OTHER);
         let is_ours = CODES.split(' ').any(|ours| ours == code);
-        let is_told_apart =
+        let has_own_counter =
             is_ours || self.errors.contains_key(code) || self.errors.len() < MOST_CODES;
         *self
             .errors
-            .entry(if is_told_apart { code } else { OTHER }.to_owned())
+            .entry(if has_own_counter { code } else { OTHER }.to_owned())
             .or_default() += 1;
+    }
+
+    /// The number of error replies for each code, sorted by code.
+    pub fn errors(&self) -> Vec<(String, u64)> {
+        let mut counts = Vec::from_iter(self.errors.clone());
+        counts.sort();
+        counts
     }
 
     /// Counts of error replies, by a fixed set of codes that no client can extend.

@@ -18,7 +18,7 @@ use crate::node::{Describes, Node};
 use crate::replication::Started;
 use crate::resp::Reply;
 use crate::resp::parts::{field, int, items, text};
-use crate::server::Server;
+use crate::server::{Server, operate};
 
 /// A cluster at a moment.
 #[derive(Debug, Clone)]
@@ -212,14 +212,14 @@ impl Describes for Server {
         Reply::Array(vec![
             Reply::bulk(info),
             Reply::Map(settings.collect()),
-            self.nodes(),
+            operate::nodes(&self.node()),
         ])
     }
 }
 
 impl Server {
     /// Lets `node` use this server to describe itself to peers, and to look up users.
-    pub(in crate::server) fn speak_for(self: &Arc<Self>, node: &Node) {
+    pub(in crate::server) fn register_with(self: &Arc<Self>, node: &Node) {
         let this: Arc<dyn Describes> = self.clone();
         node.set_description(Arc::downgrade(&this));
         node.coordinator.set_access(Arc::<Server>::downgrade(self));
@@ -239,7 +239,7 @@ impl Server {
     async fn survey(&self, node: &Node) -> Survey {
         let at = Instant::now();
         let mut said = node.descriptions().await;
-        let members = self.nodes();
+        let members = operate::nodes(&self.node());
         let mut nodes: Vec<SurveyedNode> = items(&members)
             .iter()
             .map(|member| {

@@ -256,6 +256,11 @@ fn auxiliary(wanted: u64, otherwise: u64) -> u64 {
         .unwrap_or(otherwise)
 }
 
+/// The wall clock, in milliseconds since the epoch.
+pub fn now_ms() -> u64 {
+    wall().as_millis() as u64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

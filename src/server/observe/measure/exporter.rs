@@ -18,7 +18,7 @@ pub fn show(server: &Server, page: &mut MetricsPage) {
     keyspace(server, &facts, page);
     persistence(&facts, page);
     cluster(server, page);
-    page.whole(&r::SLOWLOG_LENGTH, &[], server.slow.len() as u64);
+    page.set(&r::SLOWLOG_LENGTH, server.slow.len());
 }
 
 fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
@@ -28,7 +28,7 @@ fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
         "standalone"
     };
     let (os, port) = (facts.server.os.as_str(), facts.server.tcp_port.to_string());
-    page.whole(&r::UP, &[], 1);
+    page.set(&r::UP, 1);
     page.whole(
         &r::INSTANCE_INFO,
         &[
@@ -41,23 +41,22 @@ fn identity(server: &Server, facts: &Facts, page: &mut MetricsPage) {
         ],
         1,
     );
-    page.whole(&r::UPTIME, &[], facts.server.uptime_s);
-    page.whole(
+    page.set(&r::UPTIME, facts.server.uptime_s);
+    page.set(
         &r::START_TIME,
-        &[],
         (facts.server.now_us / 1_000_000).saturating_sub(facts.server.uptime_s),
     );
-    page.whole(&r::CONNECTED_SLAVES, &[], 0);
+    page.set(&r::CONNECTED_SLAVES, 0);
 }
 
 fn clients(Facts { clients, stats, .. }: &Facts, page: &mut MetricsPage) {
-    page.whole(&r::CONNECTED_CLIENTS, &[], clients.connected);
-    page.whole(&r::BLOCKED_CLIENTS, &[], clients.blocked);
-    page.whole(&r::MAXCLIENTS, &[], clients.max);
-    page.count(&r::CONNECTIONS, &[], stats.connections);
-    page.count(&r::REJECTED_CONNECTIONS, &[], stats.rejected_connections);
-    page.count(&r::NET_INPUT, &[], stats.net_input_bytes);
-    page.count(&r::NET_OUTPUT, &[], stats.net_output_bytes);
+    page.set(&r::CONNECTED_CLIENTS, clients.connected);
+    page.set(&r::BLOCKED_CLIENTS, clients.blocked);
+    page.set(&r::MAXCLIENTS, clients.max);
+    page.set(&r::CONNECTIONS, stats.connections);
+    page.set(&r::REJECTED_CONNECTIONS, stats.rejected_connections);
+    page.set(&r::NET_INPUT, stats.net_input_bytes);
+    page.set(&r::NET_OUTPUT, stats.net_output_bytes);
 }
 
 fn commands(
@@ -66,9 +65,9 @@ fn commands(
     }: &Facts,
     page: &mut MetricsPage,
 ) {
-    page.count(&r::COMMANDS_PROCESSED, &[], stats.commands);
-    page.count(&r::KEYSPACE_HITS, &[], stats.keyspace_hits);
-    page.count(&r::KEYSPACE_MISSES, &[], stats.keyspace_misses);
+    page.set(&r::COMMANDS_PROCESSED, stats.commands);
+    page.set(&r::KEYSPACE_HITS, stats.keyspace_hits);
+    page.set(&r::KEYSPACE_MISSES, stats.keyspace_misses);
     for CommandFacts {
         name,
         calls,
@@ -88,11 +87,11 @@ fn commands(
 }
 
 fn memory(Facts { memory, .. }: &Facts, page: &mut MetricsPage) {
-    page.whole(&r::MEMORY_USED, &[], memory.used);
-    page.whole(&r::MEMORY_RSS, &[], memory.rss);
-    page.whole(&r::MEMORY_PEAK, &[], memory.peak);
-    page.whole(&r::MEMORY_MAX, &[], memory.limit);
-    page.whole(&r::MEMORY_SYSTEM, &[], memory.total_system);
+    page.set(&r::MEMORY_USED, memory.used);
+    page.set(&r::MEMORY_RSS, memory.rss);
+    page.set(&r::MEMORY_PEAK, memory.peak);
+    page.set(&r::MEMORY_MAX, memory.limit);
+    page.set(&r::MEMORY_SYSTEM, memory.total_system);
     page.gauge(
         &r::FRAGMENTATION,
         &[],
@@ -102,20 +101,20 @@ fn memory(Facts { memory, .. }: &Facts, page: &mut MetricsPage) {
 
 /// The first database is always there, as in the exporter. Dashboards add up what all nodes say, so each counts its own.
 fn keyspace(server: &Server, Facts { stats, .. }: &Facts, page: &mut MetricsPage) {
-    let mut keyspace = server.coordinated_keyspace();
+    let mut keyspace = server.sampler.coordinated_keyspace();
     keyspace.entry(Db(0)).or_default();
     for (db, tally) in keyspace {
         let db = format!("db{}", db.0);
         page.whole(&r::DB_KEYS, &[&db], tally.keys);
         page.whole(&r::DB_KEYS_EXPIRING, &[&db], tally.expiring);
     }
-    page.count(&r::EXPIRED_KEYS, &[], stats.expired_keys);
-    page.count(&r::EVICTED_KEYS, &[], crate::metrics::EVICTED_KEYS.get());
+    page.set(&r::EXPIRED_KEYS, stats.expired_keys);
+    page.set(&r::EVICTED_KEYS, crate::metrics::EVICTED_KEYS.get());
 }
 
 fn persistence(Facts { persistence, .. }: &Facts, page: &mut MetricsPage) {
-    page.whole(&r::LAST_SAVE, &[], persistence.last_sync_s);
-    page.whole(&r::LAST_SAVE_STATUS, &[], persistence.writable.into());
+    page.set(&r::LAST_SAVE, persistence.last_sync_s);
+    page.set(&r::LAST_SAVE_STATUS, persistence.writable);
 }
 
 /// Slots as any node serves them, whichever mode its clients use.
@@ -127,20 +126,15 @@ fn cluster(server: &Server, page: &mut MetricsPage) {
         .filter(|partition| view.coordinator(*partition).is_some())
         .count() as u64;
     let (all, slots) = (u64::from(partitions.count()), u64::from(SLOTS));
-    page.whole(
+    page.set(
         &r::CLUSTER_ENABLED,
-        &[],
-        server.settings.config().cluster_port.is_some().into(),
+        server.settings.config().cluster_port.is_some(),
     );
-    page.whole(&r::CLUSTER_STATE, &[], (covered == all).into());
-    page.whole(&r::CLUSTER_SLOTS_OK, &[], slots * covered / all.max(1));
-    page.whole(&r::CLUSTER_SLOTS_PFAIL, &[], 0);
-    page.whole(
-        &r::CLUSTER_SLOTS_FAIL,
-        &[],
-        slots * (all - covered) / all.max(1),
-    );
-    page.whole(&r::CLUSTER_KNOWN_NODES, &[], view.nodes.len() as u64);
+    page.set(&r::CLUSTER_STATE, covered == all);
+    page.set(&r::CLUSTER_SLOTS_OK, slots * covered / all.max(1));
+    page.set(&r::CLUSTER_SLOTS_PFAIL, 0);
+    page.set(&r::CLUSTER_SLOTS_FAIL, slots * (all - covered) / all.max(1));
+    page.set(&r::CLUSTER_KNOWN_NODES, view.nodes.len());
 }
 
 #[cfg(test)]

@@ -107,7 +107,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     } else {
         "all nodes"
     };
-    let look = |(check, well): &(Check, &str)| match check(survey) {
+    let run_check = |(check, well): &(Check, &str)| match check(survey) {
         found if found.is_empty() => {
             vec![Finding {
                 grade: Grade::Good,
@@ -117,7 +117,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
         }
         found => found,
     };
-    CHECKS.iter().flat_map(look).collect()
+    CHECKS.iter().flat_map(run_check).collect()
 }
 
 /// The report.

@@ -1,0 +1,4 @@
+//! The time limits of the program, by layer. The intervals of periodic tasks are declared beside those tasks.
+
+pub mod cli;
+pub mod server;

@@ -1,0 +1,81 @@
+//! Applies the [shares of memory](crate::memory) to a node, and shrinks the row cache when the process grows.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Server;
+use super::memory_gauge::GAUGE;
+use super::observe::system;
+use crate::config::Config;
+use crate::env::blocking;
+use crate::memory::{HEADROOM, MemoryShares};
+use crate::node::Node;
+
+/// Bytes that cached rows leave free for each client: idle ones may all wake faster than the cache can shrink.
+const WAKING_BYTES: u64 = 3 << 10;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The shares of a node with these settings on this machine.
+pub fn memory_shares(config: &Config) -> MemoryShares {
+    MemoryShares::within(
+        system::total_memory(),
+        config.maxmemory,
+        config.max_in_flight,
+    )
+}
+
+/// Sets the limits of a node's queues.
+pub(super) fn apply_shares(shares: &MemoryShares, node: &Node) {
+    let replica = node.replica();
+    replica.pages().budget().set_limit(shares.in_flight);
+    replica.committer().set_limit_at_most(shares.commits);
+    node.evictor.limit_stats(shares.key_stats);
+    node.coordinator
+        .limit_queues(shares.commands, shares.deltas, shares.scripts);
+}
+
+impl Server {
+    /// Keeps the process within its memory, for as long as it runs.
+    pub async fn watch_memory(self: Arc<Self>) {
+        let total = system::total_memory();
+        let shares = || {
+            let config = self.settings.config();
+            MemoryShares::within(total, config.maxmemory, config.max_in_flight)
+        };
+        let opened = shares();
+        loop {
+            let shares = shares();
+            HEADROOM.set_limit(shares.ceiling(&opened), GAUGE);
+            self.clients.buffers().set_limit(shares.client_buffers);
+            let node = self.node();
+            let env = node.coordinator.env.clone();
+            let for_clients = self.clients.len() as u64 * WAKING_BYTES;
+            blocking(&*env, move || fit(&node, &shares, for_clients)).await;
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+}
+
+/// Gives back free pages, cached rows and at last indexes if the process takes too much, and lets them grow again if it
+/// does not. Blocks.
+fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
+    let replica = node.replica();
+    let in_flight = replica.pages().budget().used() as u64;
+    let resident = || system::resident().saturating_sub(if shares.is_set { 0 } else { in_flight });
+    if resident() > shares.tight() {
+        system::purge();
+    }
+    let capacity = replica.cache_capacity();
+    let next = shares.next_rows(capacity, replica.cache_bytes(), resident() + for_clients);
+    if next != capacity {
+        replica.set_cache_bytes(next);
+    }
+    replica.spill_deadlines(shares.rows);
+    if next == shares.min_rows && HEADROOM.is_tight() {
+        replica.shed();
+    } else if let Err(fault) = replica.relist() {
+        tracing::debug!(%fault, "range tombstones were not listed");
+    }
+}
