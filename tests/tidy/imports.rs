@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::source::{Source, Token, group_length, is_in_identifier};
+use super::source::{Source, Token, group_length, is_in_identifier, item_length};
 
 /// Ends the lookup of a `use` that seems to name itself, like `use memchr::memchr`.
 const MAX_REEXPORTS: usize = 8;
@@ -185,24 +185,6 @@ impl<'a> Modules<'a> {
 
 fn child<'a>(module: &[&'a str], name: &'a str) -> Segments<'a> {
     [module, &[name]].concat()
-}
-
-/// The number of tokens of the item, field or statement with which `tokens` begin.
-fn item_length(tokens: &[Token]) -> usize {
-    let mut at = 0;
-    let mut is_item = false;
-    while let Some(token) = tokens.get(at) {
-        at += group_length(&tokens[at..]);
-        match token.text {
-            "fn" | "impl" | "struct" | "enum" | "trait" | "type" | "const" | "let" => {
-                is_item = true
-            }
-            "," if !is_item => break,
-            ";" | "{" | "}" => break,
-            _ => {}
-        }
-    }
-    at
 }
 
 #[test]

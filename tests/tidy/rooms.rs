@@ -9,6 +9,7 @@ use super::source::{Source, check, sources};
 /// instead of them: it may know of neither, see [`FORBIDDEN`].
 const ROOMS: &[&str] = &[
     "base",
+    "memory",
     "causality",
     "ring",
     "resp",

@@ -120,6 +120,7 @@ fn collect(directory: &Path, files: &mut Vec<PathBuf>) {
 }
 
 /// A comment, literal, identifier, `::` or other character.
+#[derive(Clone, Copy)]
 pub struct Token<'a> {
     pub line: usize,
     pub text: &'a str,
@@ -145,6 +146,24 @@ pub fn group_length(tokens: &[Token]) -> usize {
         }
     }
     tokens.len()
+}
+
+/// The number of tokens of the item, field or statement with which `tokens` begin.
+pub fn item_length(tokens: &[Token]) -> usize {
+    let mut at = 0;
+    let mut is_item = false;
+    while let Some(token) = tokens.get(at) {
+        at += group_length(&tokens[at..]);
+        match token.text {
+            "fn" | "impl" | "struct" | "enum" | "trait" | "type" | "const" | "let" => {
+                is_item = true
+            }
+            "," if !is_item => break,
+            ";" | "{" | "}" => break,
+            _ => {}
+        }
+    }
+    at
 }
 
 pub fn is_in_identifier(c: char) -> bool {

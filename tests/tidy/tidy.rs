@@ -14,4 +14,5 @@ mod rooms;
 mod source;
 mod style;
 mod tiers;
+mod types;
 mod walls;

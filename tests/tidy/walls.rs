@@ -1,4 +1,4 @@
-//! Walls inside the large rooms: `commands/core` stands alone, and imports form no circles.
+//! Walls inside the large rooms: `commands/core` stands alone, parts import nothing above them, and imports form no circles.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,6 +24,30 @@ const NO_CIRCLE: &[(&str, &[&str])] = &[
     ),
 ];
 
+/// A module, one of its files or folders, and the others that this one must not import.
+const ONE_WAY: &[(&str, &str, &[&str])] = &[
+    ("replica", "read", &["apply", "step", "reclaim"]),
+    (
+        "replica",
+        "long_work",
+        &["read", "apply", "step", "sync", "reclaim"],
+    ),
+    ("server", "clients", ABOVE_SERVER_PARTS),
+    ("server", "users", ABOVE_SERVER_PARTS),
+    ("server", "logins", ABOVE_SERVER_PARTS),
+    ("server", "cluster_settings", ABOVE_SERVER_PARTS),
+    ("server", "shared_state", ABOVE_SERVER_PARTS),
+    ("server", "pause", ABOVE_SERVER_PARTS),
+    ("server", "handover", ABOVE_SERVER_PARTS),
+    ("server", "slots", ABOVE_SERVER_PARTS),
+    ("server", "sentinel", ABOVE_SERVER_PARTS),
+    ("server", "scrub", ABOVE_SERVER_PARTS),
+    ("server", "layouts", ABOVE_SERVER_PARTS),
+];
+
+/// The files that hold the whole `Server` and a request's path through it.
+const ABOVE_SERVER_PARTS: &[&str] = &["mod", "connection", "dispatch"];
+
 /// Whether a source is the file `part` of a room, or lies in the folder of that name.
 fn is_in(source: &Source, room: &str, part: &str) -> bool {
     source
@@ -41,6 +65,21 @@ fn imports_of_core(sources: &[Source]) -> Vec<String> {
     imports_in("commands", sources)
         .iter()
         .filter(|import| in_core(import.from) && !in_core(import.to))
+        .map(Import::report)
+        .collect()
+}
+
+/// Imports by `part` of a file or folder that is forbidden to it.
+fn forbidden_imports(
+    room: &str,
+    part: &str,
+    forbidden: &[&str],
+    imports: &[Import],
+) -> Vec<String> {
+    let is_forbidden = |source| forbidden.iter().any(|other| is_in(source, room, other));
+    imports
+        .iter()
+        .filter(|import| is_in(import.from, room, part) && is_forbidden(import.to))
         .map(Import::report)
         .collect()
 }
