@@ -336,6 +336,7 @@ mod tests {
     use crate::commands::find;
     use crate::replication::repair::throttle::ThrottleReason;
     use crate::server::testing::{run, server, server_and_store};
+    use crate::storage::SyncPolicy;
     use crate::storage::Ticket;
 
     fn set(server: &Server, name: &'static str, value: &'static str) -> Result<(), String> {

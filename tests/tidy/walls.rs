@@ -209,3 +209,40 @@ fn planted_circles_among_named_files_are_found() {
         assert_eq!(found.len(), violations, "{other}: {text}");
     }
 }
+
+#[test]
+fn parts_import_nothing_above_them() {
+    let sources = sources();
+    let (mut imports, mut found) = (BTreeMap::new(), Vec::new());
+    for (room, part, forbidden) in ONE_WAY {
+        for name in forbidden.iter().chain([part]) {
+            if !sources.iter().any(|source| is_in(source, room, name)) {
+                found.push(format!("src/{room}/{name} does not exist"));
+            }
+        }
+        let imports = imports
+            .entry(room)
+            .or_insert_with(|| imports_in(room, &sources));
+        found.extend(forbidden_imports(room, part, forbidden, imports));
+    }
+    assert_none(&found);
+}
+
+#[test]
+fn planted_forbidden_imports_are_found() {
+    for (text, violations) in [
+        ("use super::Server;", 1),
+        ("fn f() { crate::server::dispatch::start() }", 1),
+        ("use super::clients::Clients;", 0),
+    ] {
+        let sources = [
+            Source::new("src/server/mod.rs", "use self::pause::Gate;"),
+            Source::new("src/server/dispatch.rs", ""),
+            Source::new("src/server/clients.rs", ""),
+            Source::new("src/server/pause.rs", text),
+        ];
+        let imports = imports_in("server", &sources);
+        let found = forbidden_imports("server", "pause", ABOVE_SERVER_PARTS, &imports);
+        assert_eq!(found.len(), violations, "{text}");
+    }
+}

@@ -500,7 +500,7 @@ mod tests {
             shown.iter().any(|line| line.ends_with(other))
                 && shown.iter().any(|line| line.ends_with(known))
         );
-        assert!(server.stats.errors.len() < 160);
+        assert!(server.stats.errors().len() < 160);
     }
 
     #[test]
