@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::source::{Source, Token, assert_none, group_length, item_length, sources};
+use super::source::{Source, Token, assert_none, check, group_length, item_length, sources};
 
 /// The limit for all inherent `impl` blocks of a type together, without test code.
 const MAX_METHODS: usize = 80;
@@ -22,6 +22,20 @@ const COMPOSED: &[(&str, &str)] = &[
 
 /// Structs in those fields that are plain records, and may have public fields.
 const RECORDS: &[&str] = &["Client", "CoordinatorCore", "DiskSpace"];
+
+/// Beginnings of paths in `src/replication/` whose code uses single parts, and never names the `Coordinator`.
+const BELOW_COORDINATOR: &[&str] = &[
+    "fetch/",
+    "lease/",
+    "pubsub/",
+    "read.rs",
+    "repair/sync",
+    "report.rs",
+    "scripts/watched.rs",
+    "shared.rs",
+    "tracking/",
+    "write/",
+];
 
 /// The declaration of a type, or an inherent `impl` block.
 struct Item<'a> {
@@ -160,6 +174,21 @@ impl<'a> Types<'a> {
     }
 }
 
+fn mentions_of_coordinator(source: &Source) -> Vec<String> {
+    let path = source.path.strip_prefix("src/replication/").unwrap_or("");
+    if source.is_test() || !BELOW_COORDINATOR.iter().any(|it| path.starts_with(it)) {
+        return Vec::new();
+    }
+    // `Acknowledged::Coordinator` is a variant of an enum.
+    let is_variant =
+        |path: &[Token]| path[1].text == "::" && path[0].text.starts_with(char::is_uppercase);
+    shipped_tokens(source)
+        .windows(3)
+        .filter(|path| path[2].text == "Coordinator" && !is_variant(path))
+        .map(|path| source.report(path[2].line, "names 'Coordinator': pass the parts instead"))
+        .collect()
+}
+
 fn module(source: &Source) -> &str {
     source.path.trim_end_matches(".rs").trim_end_matches("/mod")
 }
@@ -272,4 +301,22 @@ fn planted_breaches_of_walls_are_found() {
         assert_eq!(found.len(), violations, "{whole}, {part}, {file_of_impl}");
     }
     assert_eq!(Types::of(&[]).broken_walls("node", "Whole").len(), 1);
+}
+
+#[test]
+fn reading_and_writing_do_not_see_the_coordinator() {
+    check(mentions_of_coordinator);
+}
+
+#[test]
+fn planted_mentions_of_the_coordinator_are_found() {
+    for (file, text, violations) in [
+        ("write/a", "use crate::replication::Coordinator;", 1),
+        ("read", "fn f(_: &Coordinator) {}", 1),
+        ("read", "f(CoordinatorCore, Role::Coordinator)", 0),
+        ("route", "use super::Coordinator;", 0),
+    ] {
+        let source = Source::new(&format!("src/replication/{file}.rs"), text);
+        assert_eq!(mentions_of_coordinator(&source).len(), violations, "{text}");
+    }
 }

@@ -32,6 +32,12 @@ const ONE_WAY: &[(&str, &str, &[&str])] = &[
         "long_work",
         &["read", "apply", "step", "sync", "reclaim"],
     ),
+    (
+        "replication",
+        "fetch",
+        &["mod", "shared", "large", "export"],
+    ),
+    ("peer", "codec", &["mod", "services", "response"]),
     ("server", "clients", ABOVE_SERVER_PARTS),
     ("server", "users", ABOVE_SERVER_PARTS),
     ("server", "logins", ABOVE_SERVER_PARTS),
