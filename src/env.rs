@@ -55,6 +55,13 @@ pub trait Env: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Response, CallError>>;
 }
 
+impl dyn Env {
+    /// Drops something large off the threads that serve sockets.
+    pub fn drop_aside(&self, large: impl Send + 'static) {
+        drop(self.block(Box::new(move || drop(large))));
+    }
+}
+
 /// Runs blocking work through `env` and brings back what it made; none if the node ended meanwhile.
 pub async fn blocking<T: Send + 'static>(
     env: &dyn Env,

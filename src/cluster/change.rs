@@ -51,14 +51,14 @@ pub enum LayoutStep {
 
 /// What a member has said of itself: how many removals of members it knew of, and its step. What it says knowing of more
 /// counts, even if it has to go back by it.
-type Said = (u64, LayoutStep);
+type StepReport = (u64, LayoutStep);
 
 /// A layout on its way.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayoutChange {
     /// The layout that is to be.
     pub next: Arc<Layout>,
-    said: BTreeMap<NodeId, Said>,
+    reported: BTreeMap<NodeId, StepReport>,
     /// By new owner: in which of its lives, and of which partitions it holds all that the old owners had.
     holds: BTreeMap<NodeId, (u64, BTreeSet<Partition>)>,
     flipped: BTreeSet<Partition>,
@@ -67,7 +67,7 @@ pub struct LayoutChange {
 /// The participants of a change: its members, with their lives, and how many were removed.
 pub struct Present {
     /// By id: in which life it is.
-    pub lives: BTreeMap<NodeId, u64>,
+    pub incarnations: BTreeMap<NodeId, u64>,
     /// How many members were removed since the cluster was founded.
     pub removed: u64,
 }
@@ -99,7 +99,7 @@ impl LayoutChange {
     pub fn to(next: Layout) -> LayoutChange {
         LayoutChange {
             next: Arc::new(next),
-            said: BTreeMap::new(),
+            reported: BTreeMap::new(),
             holds: BTreeMap::new(),
             flipped: BTreeSet::new(),
         }
@@ -119,10 +119,10 @@ impl LayoutChange {
 
     /// Says how far a member has come; whether that was news.
     pub fn say(&mut self, member: NodeId, step: LayoutStep, removed: u64) -> bool {
-        let said = self.said.get(&member).copied();
-        let now = said.max(Some((removed, step)));
-        self.said.extend(now.map(|now| (member, now)));
-        said != now
+        let reported = self.reported.get(&member).copied();
+        let now = reported.max(Some((removed, step)));
+        self.reported.extend(now.map(|now| (member, now)));
+        reported != now
     }
 
     /// Members that have not come as far as `step`, or have not heard of all removals.
@@ -132,30 +132,34 @@ impl LayoutChange {
         present: &'a Present,
     ) -> impl Iterator<Item = NodeId> + 'a {
         let has = move |id: &&NodeId| {
-            self.said
+            self.reported
                 .get(id)
-                .is_some_and(|said| said.0 == present.removed && said.1 >= step)
+                .is_some_and(|reported| reported.0 == present.removed && reported.1 >= step)
         };
-        present.lives.keys().filter(move |id| !has(id)).copied()
+        present
+            .incarnations
+            .keys()
+            .filter(move |id| !has(id))
+            .copied()
     }
 
     /// A new owner in its life holds all of these partitions; whether that was news.
     pub fn hold(
         &mut self,
         owner: NodeId,
-        life: u64,
+        incarnation: u64,
         partitions: impl IntoIterator<Item = Partition>,
     ) -> bool {
         let held = self
             .holds
             .entry(owner)
-            .or_insert_with(|| (life, BTreeSet::new()));
-        if held.0 < life {
-            *held = (life, BTreeSet::new());
+            .or_insert_with(|| (incarnation, BTreeSet::new()));
+        if held.0 < incarnation {
+            *held = (incarnation, BTreeSet::new());
         }
         let before = held.1.len();
         held.1
-            .extend(partitions.into_iter().filter(|_| held.0 == life));
+            .extend(partitions.into_iter().filter(|_| held.0 == incarnation));
         held.1.len() != before
     }
 
@@ -164,7 +168,7 @@ impl LayoutChange {
         let held = self
             .holds
             .get(&owner)
-            .filter(|(life, _)| present.lives.get(&owner) == Some(life));
+            .filter(|(incarnation, _)| present.incarnations.get(&owner) == Some(incarnation));
         held.is_some_and(|(_, partitions)| partitions.contains(&partition))
     }
 
@@ -174,7 +178,7 @@ impl LayoutChange {
         let ready = |partition: &Partition| {
             let owners = course.next.owners(*partition).iter();
             let mut owners = owners
-                .filter(|id| present.lives.contains_key(id))
+                .filter(|id| present.incarnations.contains_key(id))
                 .peekable();
             owners.peek().is_some() && owners.all(|owner| self.is_held(*owner, *partition, present))
         };
@@ -191,12 +195,12 @@ impl LayoutChange {
             }
             return;
         }
-        for (member, theirs) in &other.said {
-            let said = self.said.entry(*member).or_insert(*theirs);
-            *said = (*said).max(*theirs);
+        for (member, theirs) in &other.reported {
+            let reported = self.reported.entry(*member).or_insert(*theirs);
+            *reported = (*reported).max(*theirs);
         }
-        for (owner, (life, partitions)) in &other.holds {
-            self.hold(*owner, *life, partitions.iter().copied());
+        for (owner, (incarnation, partitions)) in &other.holds {
+            self.hold(*owner, *incarnation, partitions.iter().copied());
         }
         self.flipped.extend(&other.flipped);
     }
@@ -204,16 +208,16 @@ impl LayoutChange {
     /// Appends it.
     pub fn put(&self, out: &mut impl BufMut) {
         put_bytes(out, &self.next.encode());
-        put_varint(out, self.said.len() as u64);
-        for (member, (removed, step)) in &self.said {
+        put_varint(out, self.reported.len() as u64);
+        for (member, (removed, step)) in &self.reported {
             out.put_u64(member.0);
             out.put_u8(*step as u8);
             put_varint(out, *removed);
         }
         put_varint(out, self.holds.len() as u64);
-        for (owner, (life, partitions)) in &self.holds {
+        for (owner, (incarnation, partitions)) in &self.holds {
             out.put_u64(owner.0);
-            put_varint(out, *life);
+            put_varint(out, *incarnation);
             put_partitions(out, partitions);
         }
         put_partitions(out, &self.flipped);
@@ -222,7 +226,7 @@ impl LayoutChange {
     /// Reads what [`LayoutChange::put`] wrote.
     pub fn read(reader: &mut Reader) -> Decoded<LayoutChange> {
         let next = Layout::decode(&reader.bytes()?)?;
-        let said = (0..reader.count()?).map(|_| {
+        let reported = (0..reader.count()?).map(|_| {
             let member = NodeId(reader.u64()?);
             let step = match reader.u8()? {
                 1 => LayoutStep::Joint,
@@ -231,7 +235,7 @@ impl LayoutChange {
             };
             Ok((member, (reader.varint()?, step)))
         });
-        let said = said.collect::<Decoded<_>>()?;
+        let reported = reported.collect::<Decoded<_>>()?;
         let holds = (0..reader.count()?).map(|_| {
             Ok((
                 NodeId(reader.u64()?),
@@ -241,7 +245,7 @@ impl LayoutChange {
         let holds = holds.collect::<Decoded<_>>()?;
         Ok(LayoutChange {
             next: Arc::new(next),
-            said,
+            reported,
             holds,
             flipped: read_partitions(reader)?,
         })

@@ -17,6 +17,7 @@ use bytes::BufMut;
 
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 
 /// From this phi on a peer is away: its silence had a chance of one in a hundred millions.
 const AWAY: f64 = 8.0;
@@ -190,7 +191,7 @@ impl Detector {
 
     /// `node` answered at `now`, and says how it is.
     pub fn answered(&mut self, node: NodeId, now: Duration, health: Health) {
-        self.heard(node, now);
+        self.note_response(node, now);
         self.peer(node).health = health;
     }
 
@@ -205,7 +206,7 @@ impl Detector {
     }
 
     /// `node` is there at `now`: it answered, whatever it was asked.
-    pub fn heard(&mut self, node: NodeId, now: Duration) {
+    pub fn note_response(&mut self, node: NodeId, now: Duration) {
         let timeout = self.timeout;
         let peer = self.peer(node);
         let interval = peer
@@ -232,7 +233,7 @@ impl Detector {
 
     /// `node` said at `now` which members it does not reach; nothing if it knows of others than
     /// this node does.
-    pub fn looked(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
+    pub fn note_misses(&mut self, node: NodeId, now: Duration, misses: Option<Vec<NodeId>>) {
         self.peer(node).misses = misses.map(|misses| (now, misses));
     }
 
@@ -248,9 +249,9 @@ impl Detector {
         let refused = self.peers.get(&node).and_then(|peer| peer.refused);
         let knows = |at: Duration| refused.is_none_or(|refused| at > refused + 2 * self.period());
         let reaches = |other: &NodeId| {
-            let said = self.peers.get(other).and_then(|peer| peer.misses.as_ref());
+            let reported = self.peers.get(other).and_then(|peer| peer.misses.as_ref());
             let fresh = |at: Duration| now.saturating_sub(at) <= self.timeout && knows(at);
-            said.is_some_and(|(at, misses)| fresh(*at) && !misses.contains(&node))
+            reported.is_some_and(|(at, misses)| fresh(*at) && !misses.contains(&node))
         };
         others.find(|other| *other != node && self.is_live(*other, now) && reaches(other))
     }
@@ -274,8 +275,12 @@ impl Detector {
 
     /// Whether `node` said within the timeout that it takes this node for live.
     pub fn has_asked(&self, node: NodeId, now: Duration) -> bool {
-        let asked = self.peers.get(&node).and_then(|peer| peer.asked);
-        asked.is_some_and(|at| now.saturating_sub(at) <= self.timeout)
+        self.ping_expiry(node).is_some_and(|expiry| now <= expiry)
+    }
+
+    /// The last moment at which [`Detector::has_asked`] holds, unless `node` pings again.
+    pub fn ping_expiry(&self, node: NodeId) -> Option<Duration> {
+        Some(self.peers.get(&node)?.asked? + self.timeout)
     }
 
     /// Whether `node` said after `since` that it takes this node for live.
@@ -355,7 +360,7 @@ impl Detector {
     /// Which of `nodes` is away or suspect, so that others are to be asked at `now` when they last
     /// heard of it.
     pub fn questionable(&mut self, nodes: &[NodeId], now: Duration) -> Vec<NodeId> {
-        let again = self.timeout * 2;
+        let again = timeouts::node::probe_retry(self.timeout);
         let is_due = |detector: &Detector, node: &NodeId| {
             let probed = detector.peers.get(node).and_then(|peer| peer.probed);
             probed.is_none_or(|at| now.saturating_sub(at) >= again)
@@ -411,19 +416,20 @@ impl Detector {
 
     /// What is believed of `node`, and why.
     pub fn opinion(&self, node: NodeId, now: Duration) -> Opinion {
-        let fresh = |at: Duration| now.saturating_sub(at) <= self.timeout * 4;
+        let fresh =
+            |at: Duration| now.saturating_sub(at) <= timeouts::node::probe_result(self.timeout);
         let testimony = self
             .peers
             .get(&node)
             .map(|peer| &peer.testimony)
             .into_iter()
             .flatten();
-        let heard: Vec<(NodeId, bool)> = testimony
+        let witnessed: Vec<(NodeId, bool)> = testimony
             .filter(|(_, (at, _))| fresh(*at))
             .map(|(witness, (_, reached))| (*witness, *reached))
             .collect();
         let who = |wanted: bool| {
-            heard
+            witnessed
                 .iter()
                 .filter(move |(_, reached)| *reached == wanted)
                 .map(|(witness, _)| *witness)

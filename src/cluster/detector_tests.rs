@@ -144,7 +144,7 @@ fn a_peer_that_cannot_be_asked_twice_in_a_row_is_away_and_so_is_one_that_refuses
     );
     detector.doubted(NODE, at(1_251), Doubt::Unsent);
     assert!(!detector.is_live(NODE, at(1_251)));
-    detector.heard(NODE, at(1_260));
+    detector.note_response(NODE, at(1_260));
     assert!(detector.is_live(NODE, at(1_260)) && detector.health(NODE) == Health::WELL);
     detector.began(NODE);
     assert_eq!(
@@ -240,15 +240,15 @@ fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused
         .iter()
         .for_each(|node| detector.answered(*node, at(1_000), Health::WELL));
     assert_eq!(way(&detector, 1_000), None, "nobody has said anything");
-    detector.looked(third, at(1_000), Some(Vec::new()));
+    detector.note_misses(third, at(1_000), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_000),
         None,
         "one that is away itself is no way"
     );
-    detector.looked(other, at(1_000), Some(vec![NODE]));
+    detector.note_misses(other, at(1_000), Some(vec![NODE]));
     assert_eq!(way(&detector, 1_000), None);
-    detector.looked(other, at(1_000), Some(Vec::new()));
+    detector.note_misses(other, at(1_000), Some(Vec::new()));
     assert_eq!(way(&detector, 1_000), Some(other));
     detector.refused(NODE, at(1_001));
     assert_eq!(
@@ -257,12 +257,12 @@ fn a_node_that_others_reach_is_reached_by_way_of_them_unless_it_has_just_refused
         "it has ended, and the others have yet to notice"
     );
     detector.answered(other, at(1_900), Health::WELL);
-    detector.looked(other, at(1_900), Some(Vec::new()));
+    detector.note_misses(other, at(1_900), Some(Vec::new()));
     assert_eq!(
         way(&detector, 1_900),
         Some(other),
         "they should have: only the link is broken"
     );
-    detector.looked(other, at(1_900), None);
+    detector.note_misses(other, at(1_900), None);
     assert_eq!(way(&detector, 1_900), None, "it knows of other members");
 }

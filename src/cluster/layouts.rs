@@ -36,7 +36,7 @@ pub struct Layouts {
     /// The one that follows, while it is on its way.
     change: Option<LayoutChange>,
     /// What was wished for a member, by the latest decision about it.
-    wishes: BTreeMap<NodeId, Wish>,
+    edits: BTreeMap<NodeId, StagedPlace>,
     /// The wished N, with the number of that decision.
     replicas: Option<(u64, u8)>,
     /// The wished N of single databases, with the number of each decision; 0: none.
@@ -45,7 +45,7 @@ pub struct Layouts {
 
 /// What a member is to have in the next layout.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Wish {
+struct StagedPlace {
     /// Grows with every decision about this member.
     decision: u64,
     /// None: no place.
@@ -113,16 +113,16 @@ impl Layouts {
                 .get_or_insert_with(|| theirs.clone())
                 .merge(theirs);
         }
-        for (id, wish) in &other.wishes {
-            let mine = self.wishes.entry(*id).or_insert_with(|| wish.clone());
-            if *wish > *mine {
-                mine.clone_from(wish);
+        for (id, edit) in &other.edits {
+            let mine = self.edits.entry(*id).or_insert_with(|| edit.clone());
+            if *edit > *mine {
+                mine.clone_from(edit);
             }
         }
         self.replicas = self.replicas.max(other.replicas);
-        for (db, wish) in &other.own_replicas {
-            let mine = self.own_replicas.entry(*db).or_insert(*wish);
-            *mine = (*mine).max(*wish);
+        for (db, edit) in &other.own_replicas {
+            let mine = self.own_replicas.entry(*db).or_insert(*edit);
+            *mine = (*mine).max(*edit);
         }
     }
 
@@ -152,15 +152,15 @@ impl Layouts {
         );
         out.put_u8(self.change.is_some().into());
         self.change.iter().for_each(|change| change.put(out));
-        put_varint(out, self.wishes.len() as u64);
+        put_varint(out, self.edits.len() as u64);
         for (
             id,
-            Wish {
+            StagedPlace {
                 decision,
                 place,
                 leaves,
             },
-        ) in &self.wishes
+        ) in &self.edits
         {
             out.put_u64(id.0);
             put_varint(out, *decision);
@@ -196,7 +196,7 @@ impl Layouts {
         } else {
             None
         };
-        let wish = |reader: &mut Reader| {
+        let edit = |reader: &mut Reader| {
             let id = NodeId(reader.u64()?);
             let decision = reader.varint()?;
             let bits = reader.u8()?;
@@ -209,15 +209,15 @@ impl Layouts {
             };
             Ok((
                 id,
-                Wish {
+                StagedPlace {
                     decision,
                     place,
                     leaves: bits & 2 != 0,
                 },
             ))
         };
-        let wishes = (0..reader.count()?)
-            .map(|_| wish(reader))
+        let edits = (0..reader.count()?)
+            .map(|_| edit(reader))
             .collect::<Decoded<_>>()?;
         let replicas = Some((reader.varint()?, reader.u8()?)).filter(|(decision, _)| *decision > 0);
         let own = |reader: &mut Reader| Ok((Db(reader.u8()?), (reader.varint()?, reader.u8()?)));
@@ -226,7 +226,7 @@ impl Layouts {
         Ok(Layouts {
             settled,
             change,
-            wishes,
+            edits,
             replicas,
             own_replicas,
         })
@@ -326,13 +326,13 @@ impl Membership {
 
     /// The members that take part in changes.
     pub fn taking_part(&self) -> Present {
-        let lives: BTreeMap<NodeId, u64> = self
+        let incarnations: BTreeMap<NodeId, u64> = self
             .present()
             .map(|member| (member.id, member.incarnation))
             .collect();
         Present {
-            removed: (self.members.len() - lives.len()) as u64,
-            lives,
+            removed: (self.members.len() - incarnations.len()) as u64,
+            incarnations,
         }
     }
 
@@ -395,7 +395,7 @@ impl Membership {
             (
                 at,
                 owners
-                    .filter(|id| **id != me && present.lives.contains_key(id))
+                    .filter(|id| **id != me && present.incarnations.contains_key(id))
                     .copied()
                     .collect(),
             )
@@ -405,33 +405,33 @@ impl Membership {
 
     /// `me` holds all of these partitions.
     pub fn hold(&mut self, me: NodeId, partitions: &[Partition]) -> bool {
-        let life = self.members.get(&me).map_or(0, |member| member.incarnation);
+        let incarnation = self.members.get(&me).map_or(0, |member| member.incarnation);
         self.layouts
             .change
             .as_mut()
-            .is_some_and(|change| change.hold(me, life, partitions.iter().copied()))
+            .is_some_and(|change| change.hold(me, incarnation, partitions.iter().copied()))
     }
 
     /// Wishes a place for a member, or none.
-    pub fn wish(&mut self, id: NodeId, place: Option<Placement>) {
+    pub fn stage_edit(&mut self, id: NodeId, place: Option<Placement>) {
         self.decide(id, place, false);
     }
 
     /// Wishes that a member gives away what it has, and goes.
-    pub fn wish_away(&mut self, id: NodeId) {
+    pub fn stage_departure(&mut self, id: NodeId) {
         self.decide(id, None, true);
     }
 
     fn decide(&mut self, id: NodeId, place: Option<Placement>, leaves: bool) {
         let decision = self
             .layouts
-            .wishes
+            .edits
             .get(&id)
-            .map_or(0, |wish| wish.decision)
+            .map_or(0, |edit| edit.decision)
             .saturating_add(1);
-        self.layouts.wishes.insert(
+        self.layouts.edits.insert(
             id,
-            Wish {
+            StagedPlace {
                 decision,
                 place,
                 leaves,
@@ -443,9 +443,9 @@ impl Membership {
     pub fn state_of(&self, member: &Member) -> MemberState {
         let leaves = self
             .layouts
-            .wishes
+            .edits
             .get(&member.id)
-            .is_some_and(|wish| wish.leaves);
+            .is_some_and(|edit| edit.leaves);
         if member.is_present() && leaves {
             MemberState::Leaving
         } else {
@@ -454,7 +454,7 @@ impl Membership {
     }
 
     /// Wishes another N.
-    pub fn wish_replicas(&mut self, replicas: u8) {
+    pub fn stage_replicas(&mut self, replicas: u8) {
         let decision = self
             .layouts
             .replicas
@@ -464,7 +464,7 @@ impl Membership {
     }
 
     /// Wishes another N for one database, or none of its own.
-    pub fn wish_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
+    pub fn stage_replicas_of(&mut self, db: Db, replicas: Option<u8>) {
         let decision = self
             .layouts
             .own_replicas
@@ -492,7 +492,7 @@ impl Membership {
             return change.behind(LayoutStep::Flipped, present).collect();
         }
         let lacks = |at: &Partition, owner: &NodeId| {
-            present.lives.contains_key(owner) && !change.is_held(*owner, *at, present)
+            present.incarnations.contains_key(owner) && !change.is_held(*owner, *at, present)
         };
         left.iter()
             .flat_map(|at| {
@@ -537,14 +537,14 @@ impl Membership {
     }
 
     /// N as it is wished, or else as it is.
-    pub fn wished_replicas(&self) -> u8 {
+    pub fn staged_replicas(&self) -> u8 {
         self.layouts
             .replicas
             .map_or_else(|| self.latest().replicas().all(), |(_, replicas)| replicas)
     }
 
     /// The N that a database is to have for itself, or else has; none if it goes by that of all.
-    pub fn wished_replicas_of(&self, db: Db) -> Option<u8> {
+    pub fn staged_replicas_of(&self, db: Db) -> Option<u8> {
         match self.layouts.own_replicas.get(&db) {
             Some((_, replicas)) => Some(*replicas).filter(|replicas| *replicas > 0),
             None => self.latest().replicas().own().get(&db).copied(),
@@ -552,8 +552,8 @@ impl Membership {
     }
 
     /// Whether anything was ever wished for a member.
-    pub fn has_wish(&self, id: NodeId) -> bool {
-        self.layouts.wishes.contains_key(&id)
+    pub fn has_staged_edit(&self, id: NodeId) -> bool {
+        self.layouts.edits.contains_key(&id)
     }
 
     /// The place that a member has by the latest decision; none if it has none.
@@ -566,26 +566,27 @@ impl Membership {
     }
 
     /// The place that was wished for a member; else that which it has.
-    pub fn wished_place(&self, id: NodeId) -> Option<Placement> {
-        match self.layouts.wishes.get(&id) {
-            Some(wish) => wish.place.clone(),
+    pub fn staged_place(&self, id: NodeId) -> Option<Placement> {
+        match self.layouts.edits.get(&id) {
+            Some(edit) => edit.place.clone(),
             None => self.place_of(id),
         }
     }
 
     /// What was wished and is not decided.
     pub fn staged(&self) -> Vec<Subject> {
-        let wished = |member: &&Member| self.wished_place(member.id) != self.place_of(member.id);
+        let staged_for =
+            |member: &&Member| self.staged_place(member.id) != self.place_of(member.id);
         let gone = |id: &NodeId| !self.members.get(id).is_some_and(Member::is_present);
         let latest = self.latest();
-        let members = self.present().filter(wished).map(|member| member.id);
+        let members = self.present().filter(staged_for).map(|member| member.id);
         let removed = latest.members().iter().map(|member| member.id).filter(gone);
         let replicas = self
             .layouts
             .replicas
             .filter(|(_, replicas)| *replicas != latest.replicas().all());
         let own = latest.replicas().own();
-        let differs = |db: &&Db| self.wished_replicas_of(**db) != own.get(*db).copied();
+        let differs = |db: &&Db| self.staged_replicas_of(**db) != own.get(*db).copied();
         let of_databases = self
             .layouts
             .own_replicas
@@ -601,11 +602,11 @@ impl Membership {
 
     /// The layout that would follow the latest if these wishes came true. A member that was removed
     /// has no place in it.
-    pub fn planned(&self, wishes: &[Subject]) -> Layout {
+    pub fn planned(&self, edits: &[Subject]) -> Layout {
         let latest = self.latest();
         let member = |member: &Member| {
-            let place = if wishes.contains(&Subject::Member(member.id)) {
-                self.wished_place(member.id)
+            let place = if edits.contains(&Subject::Member(member.id)) {
+                self.staged_place(member.id)
             } else {
                 self.place_of(member.id)
             };
@@ -619,29 +620,29 @@ impl Membership {
         plan(
             &members,
             self.partitions,
-            self.planned_replicas(wishes),
+            self.planned_replicas(edits),
             Some(&latest),
         )
     }
 
-    fn planned_replicas(&self, wishes: &[Subject]) -> Replicas {
+    fn planned_replicas(&self, edits: &[Subject]) -> Replicas {
         let mut replicas = self.latest().replicas().clone();
-        for subject in wishes {
+        for subject in edits {
             match subject {
                 Subject::Member(_) => {}
-                Subject::Replicas => replicas.set_all(self.wished_replicas()),
-                Subject::ReplicasOf(db) => replicas.set_own(*db, self.wished_replicas_of(*db)),
+                Subject::Replicas => replicas.set_all(self.staged_replicas()),
+                Subject::ReplicasOf(db) => replicas.set_own(*db, self.staged_replicas_of(*db)),
             }
         }
         replicas
     }
 
     /// Proposes the layout in which these wishes came true.
-    pub fn propose(&mut self, wishes: &[Subject]) -> Result<Arc<Layout>, ProposalError> {
+    pub fn propose(&mut self, edits: &[Subject]) -> Result<Arc<Layout>, ProposalError> {
         if let Some(change) = &self.layouts.change {
             return Err(ProposalError::ChangeUnderWay(change.next.version()));
         }
-        let next = self.planned(wishes);
+        let next = self.planned(edits);
         if next.members().iter().all(|member| member.weight == 0) {
             return Err(ProposalError::NoOwners);
         }
@@ -657,11 +658,11 @@ impl Membership {
     pub fn revert(&mut self) {
         for subject in self.staged() {
             match subject {
-                Subject::Member(id) => self.wish(id, self.place_of(id)),
-                Subject::Replicas => self.wish_replicas(self.latest().replicas().all()),
+                Subject::Member(id) => self.stage_edit(id, self.place_of(id)),
+                Subject::Replicas => self.stage_replicas(self.latest().replicas().all()),
                 Subject::ReplicasOf(db) => {
                     let own = self.latest().replicas().own().get(&db).copied();
-                    self.wish_replicas_of(db, own);
+                    self.stage_replicas_of(db, own);
                 }
             }
         }

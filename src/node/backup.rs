@@ -24,7 +24,6 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -46,9 +45,6 @@ use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] of [`LastBackup::good_ms`], so that a restart does not reset the age of the last backup.
 const LAST_GOOD_KEY: &[u8] = b"last-backup";
-
-/// How long another node may take to read a frame or a directory.
-const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How this node's backups have gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -45,7 +45,7 @@ const AT_ONCE: usize = 32;
 pub(super) struct Recollection {
     began: Instant,
     /// By partition: other owners, and whether they counted when they answered.
-    heard: BTreeMap<Partition, BTreeMap<NodeId, bool>>,
+    responders: BTreeMap<Partition, BTreeMap<NodeId, bool>>,
     /// Others that were asked for all that they hold.
     stand_ins: BTreeSet<NodeId>,
     /// Others that have told what they know of members and layouts.
@@ -56,17 +56,17 @@ impl Recollection {
     fn new() -> Recollection {
         Recollection {
             began: Instant::now(),
-            heard: BTreeMap::new(),
+            responders: BTreeMap::new(),
             stand_ins: BTreeSet::new(),
             informants: BTreeSet::new(),
         }
     }
 
     /// Whether all was pulled from a peer that counted.
-    fn has_heard(&self, peer: NodeId, partition: Partition) -> bool {
-        self.heard
+    fn has_pulled(&self, peer: NodeId, partition: Partition) -> bool {
+        self.responders
             .get(&partition)
-            .and_then(|heard| heard.get(&peer))
+            .and_then(|responders| responders.get(&peer))
             .is_some_and(|votes| *votes)
     }
 }
@@ -101,7 +101,7 @@ impl CatchUp {
         let mut recollection = Recollection::new();
         while !self.core.is_stopping() {
             if self.core.replica().identity().is_doubted() || self.members.take_outlived() {
-                if !self.begin_anew().await {
+                if !self.switch_actor().await {
                     sleep(PAUSE).await;
                     continue;
                 }
@@ -120,7 +120,7 @@ impl CatchUp {
 
     /// Switches to a new actor, as an amnesiac, because a peer knows more of this node's past than
     /// its disk does.
-    async fn begin_anew(&self) -> bool {
+    async fn switch_actor(&self) -> bool {
         tracing::warn!(
             "This node takes a new actor id and counts in no quorum until it has what others have"
         );
@@ -157,7 +157,7 @@ impl CatchUp {
     /// nothing else is waited for. The others may take long; when there is another to coordinate, they wait.
     async fn catch_up(self: &Arc<Self>, recollection: &mut Recollection) {
         if !self.core.replica().intake().takes(Intake::Removals)
-            || self.liveness.is_looking_around()
+            || self.liveness.is_discovering_peers()
         {
             return;
         }
@@ -220,7 +220,7 @@ impl CatchUp {
     ) {
         let mut away = BTreeSet::new();
         for group in partitions.chunks(AT_ONCE) {
-            let mut heard: BTreeMap<Partition, Vec<NodeId>> =
+            let mut responders: BTreeMap<Partition, Vec<NodeId>> =
                 group.iter().map(|at| (*at, Vec::new())).collect();
             let needed: BTreeSet<Partition> = group
                 .iter()
@@ -229,7 +229,7 @@ impl CatchUp {
                 .collect();
             for (peer, mut partitions) in self.co_owned(group) {
                 partitions.retain(|partition| {
-                    needed.contains(partition) || !recollection.has_heard(peer, *partition)
+                    needed.contains(partition) || !recollection.has_pulled(peer, *partition)
                 });
                 if partitions.is_empty() || away.contains(&peer) {
                     continue;
@@ -255,17 +255,17 @@ impl CatchUp {
                 self.sync_schedule.note_verified(peer, &pulled.partitions);
                 for partition in pulled.partitions {
                     recollection
-                        .heard
+                        .responders
                         .entry(partition)
                         .or_default()
                         .insert(peer, pulled.votes);
                     if pulled.votes {
-                        heard.entry(partition).or_default().push(peer);
+                        responders.entry(partition).or_default().push(peer);
                     }
                 }
-                self.finish_catch_up(&heard, holds);
+                self.finish_catch_up(&responders, holds);
             }
-            self.finish_catch_up(&heard, holds);
+            self.finish_catch_up(&responders, holds);
         }
     }
 
@@ -276,10 +276,10 @@ impl CatchUp {
 
     fn finish_catch_up(
         &self,
-        heard: &BTreeMap<Partition, Vec<NodeId>>,
+        responders: &BTreeMap<Partition, Vec<NodeId>>,
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
-        for (partition, others) in heard {
+        for (partition, others) in responders {
             if self.core.coordinator.terms.is_enough(*partition, others)
                 || self.are_all_that_is_left(*partition, others)
             {
@@ -302,10 +302,11 @@ impl CatchUp {
 
     /// Whether every other owner of a partition is among `heard`, or was removed. Waiting for the removed would never
     /// end, since only a node that has caught up takes them out of the layout. This gives no authority.
-    fn are_all_that_is_left(&self, partition: Partition, heard: &[NodeId]) -> bool {
+    fn are_all_that_is_left(&self, partition: Partition, responders: &[NodeId]) -> bool {
         let view = self.core.coordinator.view.load();
-        let is_awaited =
-            |id: &NodeId| *id != self.core.me && view.nodes.contains_key(id) && !heard.contains(id);
+        let is_awaited = |id: &NodeId| {
+            *id != self.core.me && view.nodes.contains_key(id) && !responders.contains(id)
+        };
         view.owns(partition) && !view.ring.owners(partition).iter().any(is_awaited)
     }
 
@@ -320,7 +321,7 @@ impl CatchUp {
         if self.trusts_itself() || self.core.replica().identity().is_doubted() {
             return;
         }
-        if !self.is_informed(recollection).await || !self.has_heard_enough(recollection) {
+        if !self.is_informed(recollection).await || !self.has_pulled_enough(recollection) {
             return;
         }
         self.core.replica().identity().prove();
@@ -363,41 +364,49 @@ impl CatchUp {
         recollection.informants.extend(
             asked
                 .into_iter()
-                .filter(|(_, has_told)| *has_told)
+                .filter(|(_, has_reported)| *has_reported)
                 .map(|(peer, _)| peer),
         );
         // The peers may have reported further members.
         let others = self.core.others();
         let view = self.core.coordinator.view.load();
-        let has_told = |peer: &NodeId| recollection.informants.contains(peer);
+        let has_reported = |peer: &NodeId| recollection.informants.contains(peer);
         let counts = |peer: &NodeId| {
             view.nodes
                 .get(peer)
                 .is_some_and(|standing| standing.health.votes)
         };
-        others.iter().all(has_told) || others.iter().any(|peer| has_told(peer) && counts(peer))
+        others.iter().all(has_reported)
+            || others.iter().any(|peer| has_reported(peer) && counts(peer))
     }
 
     /// Whether enough others were heard for all partitions of this node: N − W + 1 that count, or
     /// all there are. While owners change, that goes for the former ones and the new, as far as
     /// this node is among them. A member that was removed is waited for no more.
-    fn has_heard_enough(&self, recollection: &Recollection) -> bool {
+    fn has_pulled_enough(&self, recollection: &Recollection) -> bool {
         let view = self.core.coordinator.view.load();
         let enough = |(region, write): (Region, usize), owners: &[NodeId]| {
             let write = self.core.coordinator.least_copies(owners.len(), write);
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
-            let heard = |id: &NodeId| {
+            let responders = |id: &NodeId| {
                 recollection
-                    .heard
+                    .responders
                     .get(&region.partition)
-                    .and_then(|heard| heard.get(id))
+                    .and_then(|responders| responders.get(id))
             };
             let is_there = |id: &&NodeId| **id != self.core.me && view.nodes.contains_key(id);
-            let votes = owners.iter().filter(|id| heard(id) == Some(&true)).count();
+            let votes = owners
+                .iter()
+                .filter(|id| responders(id) == Some(&true))
+                .count();
             // Owners that have all set their stores aside must not agree that there was nothing.
             let has_source = votes > 0 || !self.core.replica().damage().is_refilling();
             has_source
-                && (votes >= need || owners.iter().filter(is_there).all(|id| heard(id).is_some()))
+                && (votes >= need
+                    || owners
+                        .iter()
+                        .filter(is_there)
+                        .all(|id| responders(id).is_some()))
         };
         let kinds = |partition| self.core.coordinator.terms.kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {
@@ -417,7 +426,7 @@ impl CatchUp {
             let need = to_meet_all(owners.len(), write).min(owners.len() - 1);
             let votes = owners
                 .iter()
-                .filter(|id| recollection.has_heard(**id, region.partition))
+                .filter(|id| recollection.has_pulled(**id, region.partition))
                 .count();
             votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };

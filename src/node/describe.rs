@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::Node;
 use crate::base::id::NodeId;
 use crate::cluster::ClusterView;
-use crate::peer::{Request, Response};
+use crate::peer::{ClusterRequest, Request, Response};
 use crate::resp::Reply;
 
 /// The source of a node's description: the server of its clients.
@@ -62,7 +62,8 @@ impl Node {
         }
         match timeout(
             self.options.peer_timeout,
-            self.env.call(id, &Request::Describe),
+            self.env
+                .call(id, &Request::Cluster(ClusterRequest::Describe)),
         )
         .await
         {

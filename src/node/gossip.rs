@@ -19,7 +19,7 @@ use super::watch::Liveness;
 use crate::base::id::NodeId;
 use crate::cluster::{Digest, Doubt, Outlook};
 use crate::env::CallError;
-use crate::peer::{Request, Response};
+use crate::peer::{ClusterRequest, Request, Response};
 
 /// Pings the other members, and acts on their answers.
 pub struct Gossip {
@@ -102,13 +102,13 @@ impl Gossip {
         let leases = self.core.coordinator.leases.request(peer);
         let digest = self.members.digest();
         let outlook = Some(self.outlook());
-        let request = Request::Ping {
+        let request = Request::Cluster(ClusterRequest::Ping {
             digest,
             health: self.core.health(),
             sees_you: self.liveness.is_live(peer),
             outlook,
             leases: leases.terms.clone(),
-        };
+        });
         let asked_ms = self.core.env.now_ms();
         match timeout(
             self.core.options.failure_timeout,
@@ -165,7 +165,7 @@ impl Gossip {
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
         self.liveness
             .detector()
-            .looked(peer, self.liveness.now(), misses);
+            .note_misses(peer, self.liveness.now(), misses);
     }
 
     /// Estimates a peer's clock offset. Its clock showed `theirs_ms` at some time since `asked_ms`,
@@ -216,13 +216,13 @@ impl Gossip {
 
     /// How many milliseconds ago a member answered this node; none if it did not, is known to be away, or lives on in a
     /// later life than the one that is meant.
-    pub(super) fn heard_ago(&self, about: NodeId, life: u64) -> Option<u64> {
+    pub(super) fn last_contact_ms(&self, about: NodeId, incarnation: u64) -> Option<u64> {
         if self
             .members
             .lock()
             .members
             .get(&about)
-            .is_some_and(|member| member.incarnation > life)
+            .is_some_and(|member| member.incarnation > incarnation)
         {
             return None;
         }
@@ -243,7 +243,9 @@ impl Gossip {
     /// A link to `peer` was made: it is there. How it is, it says when it answers.
     pub fn met(&self, peer: NodeId) {
         self.core.coordinator.uptimes.doubt(peer);
-        self.liveness.detector().heard(peer, self.liveness.now());
+        self.liveness
+            .detector()
+            .note_response(peer, self.liveness.now());
         self.members.refresh(false);
     }
 

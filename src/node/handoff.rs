@@ -13,16 +13,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::NodeCore;
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::Delta;
-use crate::peer::{PeerRefusal, Request, Response};
+use crate::peer::{DeltaRequest, PeerRefusal, Request, Response, SyncRequest};
 use crate::replication::repair::throttle::Work;
 
 /// How often to look for something to hand off.
 const PAUSE: Duration = Duration::from_millis(250);
 /// How often to look for hints while this node is about to end.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Bytes of hints on their way to one owner at a time.
 const WINDOW_BYTES: usize = 256 << 10;
 /// Windows that one owner gets in a row.
@@ -33,10 +34,6 @@ const BACK_OFF: (Duration, Duration) = (Duration::from_millis(250), Duration::fr
 /// this multiple of the time it took, up to this limit, so that fewer than 1 % of commands are
 /// affected.
 const REST: (u32, Duration) = (200, Duration::from_secs(10));
-/// How many times an answer's timeout an owner may take to pull a region at the first attempt.
-const PULL_TIMEOUT: u32 = 30;
-/// How often that is doubled at most: to hours.
-const DOUBLINGS: u32 = 10;
 
 /// When to try again, by what was tried.
 #[derive(Debug)]
@@ -105,7 +102,7 @@ impl Handoff {
             for (owner, delivered) in join_all(deliveries).await {
                 back_off.note(owner, delivered);
             }
-            sleep(if ends { LOOK } else { PAUSE }).await;
+            sleep(if ends { POLL_INTERVAL } else { PAUSE }).await;
         }
     }
 
@@ -119,7 +116,7 @@ impl Handoff {
             {
                 return kept.values().map(|kept| kept.count).sum();
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -176,7 +173,7 @@ impl Handoff {
             .into_iter()
             .map(|(number, _, delta)| (number, delta.region, self.send_hint(owner, delta)))
             .collect();
-        let time_limit = self.core.coordinator.timeout * 5;
+        let time_limit = timeouts::node::hint_delivery(self.core.coordinator.timeout);
         let arrived = sent.into_iter().map(|(number, region, calls)| async move {
             // If this node has become the only owner there are no calls: it has the delta already.
             let answers = self
@@ -209,12 +206,12 @@ impl Handoff {
                 .filter(|id| *id != self.core.me)
                 .collect()
         };
-        let request = Request::Apply {
+        let request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,
             conditional: false,
             exact: false,
-        };
+        });
         to.into_iter()
             .map(|peer| self.core.coordinator.transfers.call(peer, &request))
             .collect()
@@ -327,7 +324,7 @@ impl Handoff {
         };
         self.have_pulled(region, &live, given).await;
         live.iter()
-            .all(|(owner, life)| given.to.get(owner) == Some(life))
+            .all(|(owner, incarnation)| given.to.get(owner) == Some(incarnation))
     }
 
     /// Forgets a region unless it has changed since its digest was this one; says whether it did.
@@ -367,19 +364,20 @@ impl Handoff {
     }
 
     async fn have_pulled(&self, region: Region, owners: &BTreeMap<NodeId, u64>, given: &mut Given) {
-        let time_limit =
-            self.core.coordinator.timeout * (PULL_TIMEOUT << given.timeouts.min(DOUBLINGS));
+        let time_limit = timeouts::node::region_pull(self.core.coordinator.timeout, given.timeouts);
         let began = Instant::now();
         let left = owners
             .iter()
-            .filter(|(owner, life)| given.to.get(owner) != Some(life));
-        let pulls = left.map(|(owner, life)| async move {
+            .filter(|(owner, incarnation)| given.to.get(owner) != Some(incarnation));
+        let pulls = left.map(|(owner, incarnation)| async move {
             let answer = timeout(
                 time_limit,
-                self.core.env.call(*owner, &Request::Pull(region)),
+                self.core
+                    .env
+                    .call(*owner, &Request::Sync(SyncRequest::Pull(region))),
             )
             .await;
-            matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *life))
+            matches!(answer, Ok(Ok(Response::Done))).then_some((*owner, *incarnation))
         });
         let pulled = join_all(pulls.collect::<Vec<_>>()).await;
         given.timeouts += u32::from(began.elapsed() >= time_limit);
@@ -402,7 +400,7 @@ impl Handoff {
             .collect();
         // The caller keeps no count of its attempts.
         let mut given = Given {
-            timeouts: DOUBLINGS,
+            timeouts: timeouts::node::PULL_DOUBLINGS,
             ..Given::default()
         };
         self.have_pulled(region, &live, &mut given).await;

@@ -13,6 +13,7 @@ use super::membership::Members;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{Db, NodeId, Partition};
+use crate::base::timeouts;
 use crate::cluster::view::OwnershipEpoch;
 use crate::cluster::{Member, MemberState, Membership, Placement, ProposalError, Subject};
 use crate::metrics;
@@ -26,11 +27,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How often to look while no change is on its way.
 const IDLE: Duration = Duration::from_secs(1);
 /// How often to look whether commands are over.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Partitions that are pulled before others are told that they are here.
 const AT_ONCE: usize = 16;
 /// Others that are told at once what is new.
-const TOLD_AT_ONCE: usize = 8;
+const NOTIFIED_AT_ONCE: usize = 8;
 
 /// Why an operator's change of the layout is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,7 +75,7 @@ pub enum LayoutError {
 
 /// What an operator wants of the next layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wish {
+pub enum LayoutRequest {
     /// A member gets a place: of this weight and zone, or those that it names itself.
     Join {
         /// The member.
@@ -161,7 +162,7 @@ impl LayoutChanges {
     pub(super) async fn layout_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let pause = if self.go_on() { PAUSE } else { IDLE };
-            let _ = timeout(pause, self.core.layout_rung.notified()).await;
+            let _ = timeout(pause, self.core.layout_due.notified()).await;
         }
     }
 
@@ -204,7 +205,7 @@ impl LayoutChanges {
         drop(membership);
         self.members.refresh(true);
         self.spread();
-        self.core.layout_rung.notify_one();
+        self.core.layout_due.notify_one();
         true
     }
 
@@ -227,13 +228,13 @@ impl LayoutChanges {
         self.core.env.spawn(Box::pin(async move {
             while !this.core.is_stopping() {
                 let others = this.core.others_live(this.core.me);
-                let told = join_all(
+                let exchanged = join_all(
                     others
                         .into_iter()
                         .map(|peer| this.members.exchange_members(peer)),
                 )
                 .await;
-                if told.contains(&true) {
+                if exchanged.contains(&true) {
                     this.finish_commands().await;
                     return this.members.leave();
                 }
@@ -252,7 +253,7 @@ impl LayoutChanges {
     async fn finish_commands(&self) {
         let end = Instant::now() + self.core.options.peer_timeout;
         while self.core.coordinator.load.now().0 > 0 && Instant::now() < end {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -277,8 +278,8 @@ impl LayoutChanges {
             return !self.may_await_large_work() && membership.remove(self.core.me);
         }
         let mut news = false;
-        if own.state == MemberState::Up && !has_place && !membership.has_wish(self.core.me) {
-            membership.wish(
+        if own.state == MemberState::Up && !has_place && !membership.has_staged_edit(self.core.me) {
+            membership.stage_edit(
                 self.core.me,
                 Some(Placement {
                     weight: own.weight,
@@ -295,8 +296,9 @@ impl LayoutChanges {
                 .is_some_and(|member| member.is_present())
         };
         // A peer that has not heard yet how this node is would find too few of the new owners.
-        let has_met = self.liveness.now() >= self.core.options.failure_timeout / 4
-            && !self.core.sees_nobody();
+        let has_met = self.liveness.now()
+            >= timeouts::node::first_contact(self.core.options.failure_timeout)
+            && !self.core.is_isolated();
         let takes_place = !has_place
             && !self.core.options.joins_staged
             && has_met
@@ -328,7 +330,7 @@ impl LayoutChanges {
 
     /// Tells others what this node knows of the members: all, or as many as that in a large cluster, where pings do the rest.
     pub(super) fn spread(self: &Arc<Self>) {
-        for peer in self.core.some_live(self.core.me, TOLD_AT_ONCE) {
+        for peer in self.core.some_live(self.core.me, NOTIFIED_AT_ONCE) {
             let this = self.clone();
             self.core.env.spawn(Box::pin(async move {
                 this.members.exchange_members(peer).await;
@@ -352,7 +354,7 @@ impl LayoutChanges {
                 _ => false,
             };
             if !went_on {
-                let _ = timeout(PAUSE, self.core.transfer_rung.notified()).await;
+                let _ = timeout(PAUSE, self.core.transfer_due.notified()).await;
             }
         }
     }
@@ -367,7 +369,7 @@ impl LayoutChanges {
         self.transfer.lock().begin(next.version());
         let mut all = true;
         for group in wanted.chunks(AT_ONCE) {
-            let mut heard: BTreeMap<Partition, usize> = BTreeMap::new();
+            let mut responders: BTreeMap<Partition, usize> = BTreeMap::new();
             // Each partition begins with another of its owners: the first has the most to send.
             for round in 0..group
                 .iter()
@@ -385,11 +387,11 @@ impl LayoutChanges {
                     metrics::TRANSFERRED_ROWS.add(pulled.brought.rows);
                     self.transfer.lock().brought += pulled.brought;
                     let votes = pulled.partitions.into_iter().filter(|_| pulled.votes);
-                    votes.for_each(|partition| *heard.entry(partition).or_default() += 1);
+                    votes.for_each(|partition| *responders.entry(partition).or_default() += 1);
                 }
             }
             let whole = |(at, owners): &&(Partition, Vec<NodeId>)| {
-                heard.get(at).copied().unwrap_or(0) == owners.len()
+                responders.get(at).copied().unwrap_or(0) == owners.len()
             };
             let whole: Vec<Partition> = group
                 .iter()
@@ -437,7 +439,7 @@ impl LayoutChanges {
             self.transfer.lock().partitions += partitions.len();
             self.members.refresh(true);
             self.spread();
-            self.core.layout_rung.notify_one();
+            self.core.layout_due.notify_one();
         }
         news
     }
@@ -446,21 +448,27 @@ impl LayoutChanges {
     ///
     /// # Errors
     /// Nothing has changed then, except that the wish stays staged after a [`LayoutError::Proposal`].
-    pub fn wish(self: &Arc<Self>, wish: &Wish, commit: bool) -> Result<(), LayoutError> {
-        match wish {
+    pub fn stage_edit(
+        self: &Arc<Self>,
+        edit: &LayoutRequest,
+        commit: bool,
+    ) -> Result<(), LayoutError> {
+        match edit {
             // Those that are left may wait for the member that is to go, and not be ready before
             // that is done.
-            Wish::Remove(_) | Wish::RemoveAll(_) => self.check_looked_around()?,
+            LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_) => {
+                self.check_liveness_known()?
+            }
             _ => self.check_informed()?,
         }
         // A member that was removed loses its places without being asked for it again.
-        let is_sure = matches!(wish, Wish::Remove(_) | Wish::RemoveAll(_));
+        let is_sure = matches!(edit, LayoutRequest::Remove(_) | LayoutRequest::RemoveAll(_));
         let commits = commit && (!is_sure || self.check_informed().is_ok());
         let proposed = self.decide(|next| {
             next.settle_on(next.settled());
-            let subjects = self.note_wish(next, wish)?;
-            let has_owners = |wishes: &[Subject]| {
-                let planned = next.planned(wishes);
+            let subjects = self.note_edit(next, edit)?;
+            let has_owners = |edits: &[Subject]| {
+                let planned = next.planned(edits);
                 planned.members().iter().any(|member| member.weight > 0)
             };
             // A removal takes effect alone. What else is staged may be waiting for that very member.
@@ -478,10 +486,10 @@ impl LayoutChanges {
     }
 
     /// The membership that `wish` would produce, and the parts of the next layout that it concerns.
-    pub fn suppose(&self, wish: &Wish) -> Result<(Membership, Vec<Subject>), LayoutError> {
+    pub fn suppose(&self, edit: &LayoutRequest) -> Result<(Membership, Vec<Subject>), LayoutError> {
         let mut next = self.members.membership();
         next.settle_on(next.settled());
-        let subjects = self.note_wish(&mut next, wish)?;
+        let subjects = self.note_edit(&mut next, edit)?;
         Ok((next, subjects))
     }
 
@@ -510,10 +518,10 @@ impl LayoutChanges {
     }
 
     /// Refuses on a node that has just started, to which all peers still look dead.
-    fn check_looked_around(&self) -> Result<(), LayoutError> {
-        let has_looked =
+    fn check_liveness_known(&self) -> Result<(), LayoutError> {
+        let knows_liveness =
             self.core.is_ready() || self.liveness.now() >= self.core.options.failure_timeout;
-        if has_looked {
+        if knows_liveness {
             Ok(())
         } else {
             Err(LayoutError::LivenessUnknown)
@@ -529,23 +537,27 @@ impl LayoutChanges {
             let mut membership = self.members.lock();
             let mut next = membership.clone();
             let decided = decide(&mut next)?;
-            self.members.note_lives(&next, &membership);
+            self.members.note_incarnations(&next, &membership);
             self.members.keep(&next);
             *membership = next;
             decided
         };
         self.members.refresh(true);
         self.spread();
-        self.core.layout_rung.notify_one();
+        self.core.layout_due.notify_one();
         Ok(decided)
     }
 
     /// Notes a wish; answers what it is about.
-    fn note_wish(&self, next: &mut Membership, wish: &Wish) -> Result<Vec<Subject>, LayoutError> {
-        match wish {
-            Wish::Join { node, weight, zone } => {
+    fn note_edit(
+        &self,
+        next: &mut Membership,
+        edit: &LayoutRequest,
+    ) -> Result<Vec<Subject>, LayoutError> {
+        match edit {
+            LayoutRequest::Join { node, weight, zone } => {
                 let own = own_place(next, *node)?;
-                let place = next.wished_place(*node).unwrap_or_else(|| own.clone());
+                let place = next.staged_place(*node).unwrap_or_else(|| own.clone());
                 // One that was drained joins again as it would for the first time.
                 let usual = if place.weight == 0 {
                     own.weight
@@ -554,13 +566,13 @@ impl LayoutChanges {
                 };
                 let weight = weight.unwrap_or(usual);
                 let zone = zone.clone().unwrap_or(place.zone);
-                next.wish(*node, Some(Placement { weight, zone }));
+                next.stage_edit(*node, Some(Placement { weight, zone }));
                 Ok(vec![Subject::Member(*node)])
             }
-            Wish::Zone { node, zone } => {
+            LayoutRequest::Zone { node, zone } => {
                 let own = own_place(next, *node)?;
-                let place = next.wished_place(*node).unwrap_or(own);
-                next.wish(
+                let place = next.staged_place(*node).unwrap_or(own);
+                next.stage_edit(
                     *node,
                     Some(Placement {
                         zone: zone.clone(),
@@ -569,20 +581,20 @@ impl LayoutChanges {
                 );
                 Ok(vec![Subject::Member(*node)])
             }
-            Wish::Leave(node) => {
+            LayoutRequest::Leave(node) => {
                 next.members
                     .get(node)
                     .filter(|member| member.is_present())
                     .ok_or(LayoutError::NotPresent)?;
-                next.wish_away(*node);
+                next.stage_departure(*node);
                 Ok(vec![Subject::Member(*node)])
             }
-            Wish::Remove(node) => self.note_removal(next, *node),
-            Wish::RemoveAll(nodes) => {
+            LayoutRequest::Remove(node) => self.note_removal(next, *node),
+            LayoutRequest::RemoveAll(nodes) => {
                 let each = nodes.iter().map(|node| self.note_removal(next, *node));
                 Ok(each.collect::<Result<Vec<_>, _>>()?.concat())
             }
-            Wish::Replace { gone, by } => {
+            LayoutRequest::Replace { gone, by } => {
                 let place = next.place_of(*gone).ok_or(LayoutError::NothingToReplace)?;
                 if next
                     .members
@@ -592,16 +604,16 @@ impl LayoutChanges {
                     return Err(LayoutError::NoReplacement);
                 }
                 let mut subjects = self.note_removal(next, *gone)?;
-                next.wish(*by, Some(place));
+                next.stage_edit(*by, Some(place));
                 subjects.push(Subject::Member(*by));
                 Ok(subjects)
             }
-            Wish::Replicas(replicas) => {
-                next.wish_replicas(*replicas);
+            LayoutRequest::Replicas(replicas) => {
+                next.stage_replicas(*replicas);
                 Ok(vec![Subject::Replicas])
             }
-            Wish::ReplicasOf(db, replicas) => {
-                next.wish_replicas_of(*db, *replicas);
+            LayoutRequest::ReplicasOf(db, replicas) => {
+                next.stage_replicas_of(*db, *replicas);
                 Ok(vec![Subject::ReplicasOf(*db)])
             }
         }

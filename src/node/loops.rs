@@ -11,7 +11,7 @@ use super::shared::NodeCore;
 use crate::base::id::Region;
 use crate::env::blocking;
 use crate::model::Fault;
-use crate::peer::Request;
+use crate::peer::{LargeRequest, Request};
 use crate::replica::Intake;
 use crate::replication::repair::throttle::{INTERVAL, Work};
 
@@ -21,7 +21,8 @@ const QUEUES_PAUSE: Duration = Duration::from_millis(500);
 /// How often to check for siblings that a deposed coordinator left.
 const SIBLINGS_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between two turns at reclaiming room: while there is more to do, and otherwise.
-const ROOM_PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const RECLAIM_PAUSES: (Duration, Duration) =
+    (Duration::from_millis(10), Duration::from_millis(500));
 const TEND_PAUSE: Duration = Duration::from_millis(250);
 /// Housekeeping turns between two checkpoints, which write clocks and let the store tidy itself.
 const TURNS_TO_CHECKPOINT: u32 = 240;
@@ -179,7 +180,7 @@ impl Chores {
     }
 
     /// Gives back the room of large values that were deleted.
-    pub(super) async fn room_loop(self: Arc<Self>) {
+    pub(super) async fn reclaim_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             let replica = self.core.replica().clone();
             let turn = replica
@@ -192,9 +193,9 @@ impl Chores {
             let has_more =
                 has_more.inspect_err(|fault| tracing::debug!(%fault, "no room reclaimed"));
             sleep(if has_more == Ok(true) {
-                ROOM_PAUSES.0
+                RECLAIM_PAUSES.0
             } else {
-                ROOM_PAUSES.1
+                RECLAIM_PAUSES.1
             })
             .await;
         }
@@ -204,7 +205,9 @@ impl Chores {
     pub(super) async fn progress_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
-            let request = Request::Progress(coordinator.progress.next_news().await);
+            let request = Request::Large(LargeRequest::Progress(
+                coordinator.progress.next_report().await,
+            ));
             let view = coordinator.view.load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
             for node in others.filter(|node| coordinator.transfers.lends_to(**node)) {

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
@@ -18,17 +17,15 @@ use super::former_addresses::FormerAddresses;
 use super::shared::NodeCore;
 use super::watch::Liveness;
 use crate::base::id::{NodeId, Partition};
+use crate::base::timeouts;
 use crate::cluster::view::{OwnershipEpoch, Standing};
 use crate::cluster::{ClusterView, Digest, Health, Member, Membership};
 use crate::metrics;
-use crate::peer::{Objection, Request, Response};
+use crate::peer::{ClusterRequest, Objection, Request, Response};
 use crate::storage::{Change, Space};
 
 /// The key in [`Space::Node`] under which the membership is stored.
 pub const MEMBERSHIP_KEY: &[u8] = b"membership";
-
-/// How long one that was just admitted may take until it answers others.
-const ARRIVAL: Duration = Duration::from_secs(1);
 
 /// Why a node ends that was told to leave.
 const LEFT: &str = "this node has left its cluster: the others have what it had";
@@ -52,7 +49,7 @@ pub struct Members {
     /// There are others, some were live, and now none is.
     lonely: AtomicBool,
     /// The incarnation of the last life that its disk knows of.
-    last_life: AtomicU64,
+    last_incarnation: AtomicU64,
     /// Others know of a later life than its disk does.
     outlived: AtomicBool,
     /// Why this node is no member any more.
@@ -78,7 +75,7 @@ impl Members {
             former_addresses: Mutex::new(former),
             digest: Mutex::new(digest),
             lonely: AtomicBool::new(false),
-            last_life: AtomicU64::new(u64::MAX),
+            last_incarnation: AtomicU64::new(u64::MAX),
             outlived: AtomicBool::new(false),
             dismissed: OnceLock::new(),
             dismissal: Notify::new(),
@@ -103,7 +100,7 @@ impl Members {
             let changed = mine.merge(theirs);
             if changed {
                 self.stand_for_itself(&mut mine, before.members.get(&self.core.me).cloned());
-                self.note_lives(&mine, &before);
+                self.note_incarnations(&mine, &before);
                 self.keep_owners(&mut mine, &before);
                 self.note_refusal(&mine, &before);
                 self.former_addresses.lock().note_moves(&before, &mine);
@@ -113,8 +110,8 @@ impl Members {
         };
         if changed {
             self.refresh(true);
-            self.core.layout_rung.notify_one();
-            self.core.transfer_rung.notify_one();
+            self.core.layout_due.notify_one();
+            self.core.transfer_due.notify_one();
         }
     }
 
@@ -148,7 +145,7 @@ impl Members {
     }
 
     /// Resets the failure detector's knowledge of members that restarted or were removed.
-    pub(super) fn note_lives(&self, members: &Membership, before: &Membership) {
+    pub(super) fn note_incarnations(&self, members: &Membership, before: &Membership) {
         let mut detector = self.liveness.detector();
         for (id, former) in &before.members {
             match members.members.get(id) {
@@ -165,25 +162,25 @@ impl Members {
     fn stand_for_itself(&self, members: &mut Membership, own: Option<Member>) {
         // One that has left by itself is about to end.
         let own = own.filter(Member::is_present);
-        let (Some(own), Some(said)) = (own, members.members.get_mut(&self.core.me)) else {
+        let (Some(own), Some(recorded)) = (own, members.members.get_mut(&self.core.me)) else {
             return;
         };
-        if !said.is_present() {
+        if !recorded.is_present() {
             self.dismiss(&removed(self.core.me));
-        } else if said.incarnation > own.incarnation {
-            let is_here =
-                said.peer_port == own.peer_port && (said.host == own.host || own.host.is_empty());
+        } else if recorded.incarnation > own.incarnation {
+            let is_here = recorded.peer_port == own.peer_port
+                && (recorded.host == own.host || own.host.is_empty());
             if is_here {
                 self.is_outlived();
-                let incarnation = said.incarnation.saturating_add(1);
-                *said = Member {
+                let incarnation = recorded.incarnation.saturating_add(1);
+                *recorded = Member {
                     incarnation,
-                    state: said.state,
-                    decision: said.decision,
+                    state: recorded.state,
+                    decision: recorded.decision,
                     ..own
                 };
             } else {
-                let place = said.peer_addr();
+                let place = recorded.peer_addr();
                 self.dismiss(&format!(
                     "another node took the place of this one: it is at {place} under the same id"
                 ));
@@ -192,8 +189,9 @@ impl Members {
     }
 
     /// From its disk this node knows that its last life had this incarnation; 0 if it had none.
-    pub fn remembers(&self, last_life: u64) {
-        self.last_life.store(last_life, Ordering::Relaxed);
+    pub fn remembers(&self, last_incarnation: u64) {
+        self.last_incarnation
+            .store(last_incarnation, Ordering::Relaxed);
     }
 
     /// Takes in a welcome. It is true of the cluster even if it comes from another member than was dialled.
@@ -226,7 +224,7 @@ impl Members {
     /// node's place meanwhile: what it acknowledged then is not here.
     fn was_known(&self, former: Option<u64>) {
         let own = self.member().map(|member| member.incarnation);
-        if former.is_some_and(|former| former > self.last_life.load(Ordering::Relaxed))
+        if former.is_some_and(|former| former > self.last_incarnation.load(Ordering::Relaxed))
             && former != own
         {
             self.is_outlived();
@@ -303,10 +301,10 @@ impl Members {
         next = self.membership();
         if let Some(other) = next.named(&newcomer.name) {
             let id = other.id;
-            let life = other.incarnation;
+            let incarnation = other.incarnation;
             if id == newcomer.id {
                 // Others have told of it meanwhile.
-                return Ok(Reception::Known(life));
+                return Ok(Reception::Known(incarnation));
             }
             let taken = Objection::NameTaken {
                 name: newcomer.name.clone(),
@@ -319,7 +317,7 @@ impl Members {
                 && knows
                 && !self.liveness.is_reached_by_anyone(id, u64::MAX).await;
             return if free {
-                Ok(Reception::Known(life))
+                Ok(Reception::Known(incarnation))
             } else {
                 Err(taken)
             };
@@ -342,18 +340,18 @@ impl Members {
         member: &Member,
         newcomer: &Member,
     ) -> Result<Option<String>, Objection> {
-        let (id, life, at) = (member.id, member.incarnation, member.peer_addr());
+        let (id, incarnation, at) = (member.id, member.incarnation, member.peer_addr());
         if !member.is_present() {
             return Ok(Some(removed(id)));
         }
-        if newcomer.incarnation <= life || newcomer.peer_addr() == at {
+        if newcomer.incarnation <= incarnation || newcomer.peer_addr() == at {
             return Ok(None);
         }
-        let answers = id == self.core.me || self.liveness.answers(id, life).await;
-        let is_heard = answers || self.liveness.is_reached_by_anyone(id, life).await;
+        let answers = id == self.core.me || self.liveness.answers(id, incarnation).await;
+        let is_reached = answers || self.liveness.is_reached_by_anyone(id, incarnation).await;
         // Others may have told of its new place meanwhile.
         let known = self.lock().members.get(&id).map(|it| it.incarnation);
-        if !is_heard || known >= Some(newcomer.incarnation) {
+        if !is_reached || known >= Some(newcomer.incarnation) {
             Ok(None)
         } else if answers {
             Ok(Some(format!(
@@ -370,24 +368,24 @@ impl Members {
         if self.core.holds_data() || !self.membership().is_founding() {
             return true;
         }
-        let told = join_all(
+        let exchanged = join_all(
             self.core
                 .others()
                 .into_iter()
-                .map(|peer| self.hear_from(peer)),
+                .map(|peer| self.await_member(peer)),
         )
         .await;
-        told.contains(&false) || self.core.holds_data() || !self.membership().is_founding()
+        exchanged.contains(&false) || self.core.holds_data() || !self.membership().is_founding()
     }
 
     /// Whether a member tells what it knows: one that was admitted a moment ago is not there yet.
-    async fn hear_from(&self, peer: NodeId) -> bool {
+    async fn await_member(&self, peer: NodeId) -> bool {
         let asking = async {
             while !self.exchange_members(peer).await {
-                sleep(ARRIVAL / 50).await;
+                sleep(timeouts::node::NEW_MEMBER_RETRY).await;
             }
         };
-        timeout(ARRIVAL, asking).await.is_ok()
+        timeout(timeouts::node::NEW_MEMBER, asking).await.is_ok()
     }
 
     /// Forms the opinion anew and swaps the view if it differs.
@@ -472,7 +470,7 @@ impl Members {
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
     fn revoke_authority(&self, old: &ClusterView, new: &ClusterView) {
-        let life = |view: &ClusterView, id| {
+        let incarnation = |view: &ClusterView, id| {
             view.nodes
                 .get(id)
                 .filter(|node| node.live)
@@ -482,7 +480,7 @@ impl Members {
         let came_up = new
             .nodes
             .keys()
-            .filter(|id| new.is_live(**id) && life(new, id) != life(old, id));
+            .filter(|id| new.is_live(**id) && incarnation(new, id) != incarnation(old, id));
         came_up.for_each(|id| self.core.coordinator.terms.doubt_grants_of(*id, &new.ring));
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
         // A node that comes up sees the others one by one, and each may coordinate until the next
@@ -563,10 +561,10 @@ impl Members {
 
     /// Tells a peer what this node knows of the members, and learns what it knows. Whether it has heard.
     pub(super) async fn exchange_members(&self, peer: NodeId) -> bool {
-        let call = self
-            .core
-            .env
-            .call(peer, &Request::Members(self.membership()));
+        let call = self.core.env.call(
+            peer,
+            &Request::Cluster(ClusterRequest::Members(self.membership())),
+        );
         let Ok(Ok(Response::Members(theirs))) = timeout(self.core.options.peer_timeout, call).await
         else {
             return false;

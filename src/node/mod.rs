@@ -3,26 +3,21 @@
 //! Production and the simulator run this code alike; they differ in the [`Env`] and the store they
 //! bring.
 
-mod answer;
 mod backup;
-mod batches;
 mod catch_up;
 mod current;
-mod deltas;
 mod describe;
 mod eviction;
 mod former_addresses;
 mod gossip;
 mod handoff;
-mod intents;
 mod layout;
-mod lines;
 mod loops;
 mod membership;
 mod missed_updates;
 mod replacement;
 mod resign;
-mod rows;
+mod services;
 mod shared;
 mod verify;
 mod watch;
@@ -42,15 +37,16 @@ pub use self::describe::{Describes, NoDescription};
 pub use self::eviction::{DiskFigures, Evictor};
 pub use self::gossip::Gossip;
 pub use self::handoff::Handoff;
-pub use self::layout::{LayoutChanges, LayoutError, Transfer, Wish};
+pub use self::layout::{LayoutChanges, LayoutError, LayoutRequest, Transfer};
 pub use self::loops::Chores;
 pub use self::membership::{MEMBERSHIP_KEY, Members, Reception};
 pub use self::replacement::{StoreKept, check_other_owners};
 pub use self::shared::NodeCore;
 pub use self::watch::Liveness;
 
-use self::batches::DelayedAnswers;
 use self::missed_updates::MissedUpdates;
+use self::services::batches::DelayedAnswers;
+use self::services::intents;
 pub use self::verify::{SyncSchedule, SyncStatus, Unverified};
 use self::watch::{Watch, Watched};
 use crate::base::id::NodeId;
@@ -243,7 +239,7 @@ impl Node {
         self.spawn(self.chores.clone().reap_loop());
         self.spawn(self.chores.clone().purge_loop());
         self.spawn(self.chores.clone().housekeeping_loop());
-        self.spawn(self.chores.clone().room_loop());
+        self.spawn(self.chores.clone().reclaim_loop());
         self.spawn(self.chores.clone().progress_loop());
         self.spawn(self.chores.clone().queues_loop());
         self.spawn(self.chores.clone().siblings_loop());

@@ -10,7 +10,7 @@ use super::Node;
 use crate::base::id::{Db, NodeId, Region};
 use crate::causality::Clock;
 use crate::cluster::{ClusterView, Membership};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, SyncRequest};
 use crate::ring::Ring;
 
 /// Why a damaged store is kept.
@@ -108,7 +108,9 @@ impl Node {
             if theirs.covers(&mine) {
                 break;
             }
-            let call = self.env.call(*peer, &Request::Snapshot(region));
+            let call = self
+                .env
+                .call(*peer, &Request::Sync(SyncRequest::Snapshot(region)));
             if let Ok(Ok(Response::Snapshot(it))) = timeout(self.options.peer_timeout, call).await {
                 theirs.join(&it.clock);
             }

@@ -9,14 +9,11 @@ use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
-use super::answer::Answer;
-use crate::peer::Response;
+use crate::base::timeouts;
+use crate::peer::{PendingResponse, Response};
 
 /// When no command has come for so long, none is on its way.
 const QUIET: Duration = Duration::from_millis(50);
-/// The longest wait for peers to stop forwarding. They never stop for partitions that only this
-/// node owns.
-const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a node has given up coordinating, and the commands that others have sent it since.
 #[derive(Default)]
@@ -55,11 +52,11 @@ impl Node {
                 }
             }
         };
-        let _ = timeout(TIMEOUT, quiet).await;
+        let _ = timeout(timeouts::node::RESIGNATION, quiet).await;
     }
 
     /// Counts an answer to a command that came after the resignation.
-    pub(super) fn answer_late(self: &Arc<Self>, answer: Answer) -> Answer {
+    pub(super) fn answer_late(self: &Arc<Self>, answer: PendingResponse) -> PendingResponse {
         if !self.resignation.is_given() {
             return answer;
         }

@@ -24,9 +24,9 @@ pub struct NodeCore {
     /// Notified when there may be something to catch up on.
     pub(super) catch_up_due: Notify,
     /// Notified when a layout change may advance.
-    pub(super) layout_rung: Notify,
+    pub(super) layout_due: Notify,
     /// Notified when a layout change may have partitions to pull.
-    pub(super) transfer_rung: Notify,
+    pub(super) transfer_due: Notify,
     pub(super) resignation: Resignation,
     /// It holds what its partitions' owners should, and may coordinate.
     ready: AtomicBool,
@@ -47,8 +47,8 @@ impl NodeCore {
             env,
             options,
             catch_up_due: Notify::new(),
-            layout_rung: Notify::new(),
-            transfer_rung: Notify::new(),
+            layout_due: Notify::new(),
+            transfer_due: Notify::new(),
             resignation: Resignation::default(),
             ready: AtomicBool::new(ready),
             stopping: AtomicBool::new(false),
@@ -120,7 +120,7 @@ impl NodeCore {
     }
 
     /// Whether there are others, and none of them is live.
-    pub fn sees_nobody(&self) -> bool {
+    pub fn is_isolated(&self) -> bool {
         let view = self.coordinator.view.load();
         !view.is_alone() && view.nodes.values().filter(|standing| standing.live).count() == 1
     }

@@ -26,7 +26,7 @@ type Pair = (Partition, NodeId);
 struct Verified {
     began: Instant,
     state: Mutex<State>,
-    rung: Notify,
+    wakeup: Notify,
 }
 
 #[derive(Default)]
@@ -76,7 +76,7 @@ impl Verified {
         Verified {
             began: Instant::now(),
             state: Mutex::default(),
-            rung: Notify::new(),
+            wakeup: Notify::new(),
         }
     }
 
@@ -120,7 +120,7 @@ impl SyncSchedule {
             let jitter = Duration::from_millis(
                 self.core.env.random() % (pause.as_millis() as u64 / 2).max(1),
             );
-            let _ = timeout(pause + jitter, self.verified.rung.notified()).await;
+            let _ = timeout(pause + jitter, self.verified.wakeup.notified()).await;
             let mut away = BTreeSet::new();
             for (peer, partitions) in self.due() {
                 if !away.contains(&peer) && !self.compare(peer, &partitions).await {
@@ -234,7 +234,7 @@ impl SyncSchedule {
             .lock()
             .wanted
             .extend(pairs.iter().map(|pair| (pair.partition, pair.peer)));
-        self.verified.rung.notify_one();
+        self.verified.wakeup.notify_one();
         pairs.len()
     }
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::shared::NodeCore;
 use crate::base::id::NodeId;
-use crate::cluster::{Detector, Doubt, Opinion};
+use crate::base::timeouts;
+use crate::cluster::{Detector, Doubt, Health, Opinion};
 use crate::env::{CallError, Env};
-use crate::peer::{Request, Response};
+use crate::peer::{ClusterRequest, Request, Response};
 
 /// How many others are asked about one that is silent.
 const WITNESSES: usize = 3;
@@ -23,7 +24,9 @@ pub(super) struct Watch {
     detector: Mutex<Detector>,
     started: Instant,
     /// Notified when there is new evidence.
-    rung: Notify,
+    wakeup: Notify,
+    /// Notified when a ping arrives.
+    pinged: Notify,
 }
 
 impl Watch {
@@ -31,7 +34,8 @@ impl Watch {
         Arc::new(Watch {
             detector: Mutex::new(Detector::new(timeout)),
             started: Instant::now(),
-            rung: Notify::new(),
+            wakeup: Notify::new(),
+            pinged: Notify::new(),
         })
     }
 
@@ -43,7 +47,7 @@ impl Watch {
     /// There is evidence against a peer: it is looked at now.
     fn doubt(&self, peer: NodeId, doubt: Doubt) {
         if self.detector.lock().doubted(peer, self.now(), doubt) {
-            self.rung.notify_one();
+            self.wakeup.notify_one();
         }
     }
 }
@@ -71,11 +75,11 @@ impl Waiting {
         self.answered = true;
         match answer {
             // Pings may wait behind what is being moved: what arrives meanwhile is a sign of life as well.
-            Ok(_) if self.began.elapsed() >= self.timeout / 8 => {
+            Ok(_) if self.began.elapsed() >= timeouts::node::slow_response(self.timeout) => {
                 self.watch
                     .detector
                     .lock()
-                    .heard(self.peer, self.watch.now());
+                    .note_response(self.peer, self.watch.now());
             }
             Ok(_) => {}
             Err(_) => self.watch.doubt(self.peer, Doubt::Unanswered),
@@ -161,43 +165,59 @@ impl Liveness {
     }
 
     /// Whether a member answers a new call, in a life no later than `life`.
-    pub(super) async fn answers(&self, node: NodeId, life: u64) -> bool {
-        let call = self.core.env.call(node, &Request::Probe { node, life });
+    pub(super) async fn answers(&self, node: NodeId, incarnation: u64) -> bool {
+        let call = self.core.env.call(
+            node,
+            &Request::Cluster(ClusterRequest::Probe { node, incarnation }),
+        );
         let answer = timeout(self.core.options.peer_timeout, call).await;
-        matches!(answer, Ok(Ok(Response::Heard(Some(_)))))
+        matches!(answer, Ok(Ok(Response::LastContact(Some(_)))))
     }
 
     /// Whether any live peer reaches a member, or the member reaches this node: in a life no later
     /// than `life`.
-    pub(super) async fn is_reached_by_anyone(&self, about: NodeId, life: u64) -> bool {
+    pub(super) async fn is_reached_by_anyone(&self, about: NodeId, incarnation: u64) -> bool {
         let began = self.watch.now();
-        if self.is_live(about) || self.probe(about, life, self.core.others_live(about)).await {
+        if self.is_live(about)
+            || self
+                .probe(about, incarnation, self.core.others_live(about))
+                .await
+        {
             return true;
         }
         // The member reached this node recently, but may have died since. A live one pings again
         // before that evidence expires.
-        while self
-            .watch
-            .detector
-            .lock()
-            .has_asked(about, self.watch.now())
-        {
-            if self.watch.detector.lock().has_asked_since(about, began) {
+        loop {
+            let pinged = self.watch.pinged.notified();
+            let expiry = self.detector().ping_expiry(about);
+            let Some(expiry) = expiry.filter(|expiry| self.now() < *expiry) else {
+                return false;
+            };
+            if self.detector().has_asked_since(about, began) {
                 return true;
             }
-            sleep(self.core.options.failure_timeout / 16).await;
+            let _ = timeout_at(self.watch.started + expiry, pinged).await;
         }
-        false
+    }
+
+    /// Records a ping from `peer`.
+    pub(super) fn note_ping(&self, peer: NodeId, health: Health, sees_me: bool) {
+        self.detector().asked(peer, self.now(), health, sees_me);
+        self.watch.pinged.notify_waiters();
     }
 
     /// Asks `witnesses` when they last heard of a member; says whether one of them reaches it.
-    async fn probe(&self, about: NodeId, life: u64, witnesses: Vec<NodeId>) -> bool {
+    async fn probe(&self, about: NodeId, incarnation: u64, witnesses: Vec<NodeId>) -> bool {
         let asked = witnesses.into_iter().map(|witness| async move {
-            let call = self
-                .core
-                .env
-                .call(witness, &Request::Probe { node: about, life });
-            let Ok(Ok(Response::Heard(ago))) = timeout(self.core.options.peer_timeout, call).await
+            let call = self.core.env.call(
+                witness,
+                &Request::Cluster(ClusterRequest::Probe {
+                    node: about,
+                    incarnation,
+                }),
+            );
+            let Ok(Ok(Response::LastContact(ago))) =
+                timeout(self.core.options.peer_timeout, call).await
             else {
                 return false;
             };
@@ -235,7 +255,7 @@ impl Liveness {
 
     /// A node that has just started and has not seen the others yet would take itself for the
     /// coordinator of everything, and depose them all.
-    pub(super) fn is_looking_around(&self) -> bool {
+    pub(super) fn is_discovering_peers(&self) -> bool {
         let detector = self.watch.detector.lock();
         let now = self.watch.now();
         self.core
@@ -247,7 +267,7 @@ impl Liveness {
     /// Triggers the next round of pings at once.
     pub(super) fn hurry(&self) {
         self.watch.detector.lock().hurry();
-        self.watch.rung.notify_one();
+        self.watch.wakeup.notify_one();
     }
 
     /// Locks the failure detector, whose times are those of [`Liveness::now`].
@@ -271,6 +291,6 @@ impl Liveness {
 
     /// Waits for new evidence, at most for `wait`.
     pub(super) async fn await_evidence(&self, wait: Duration) {
-        let _ = timeout(wait, self.watch.rung.notified()).await;
+        let _ = timeout(wait, self.watch.wakeup.notified()).await;
     }
 }

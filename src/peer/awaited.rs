@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::parts::{put_all, put_option, read_all, read_kind, read_option};
-use crate::base::codec::{Decoded, Reader, put_bytes};
+use super::codec::{Codec, FieldFormat, Trailing, read_if};
+use crate::base::codec::{Decoded, Reader};
 use crate::base::id::Db;
 use crate::base::kind::Kind;
 
@@ -27,26 +27,21 @@ pub struct Awaited {
 const AGAIN: u8 = 1;
 const HAS_QUESTION: u8 = 2;
 
-impl Awaited {
-    pub(super) fn put(&self, out: &mut BytesMut) {
+impl Codec for Awaited {
+    fn put(&self, out: &mut BytesMut) {
         out.put_u64(self.waiter);
         out.put_u8(self.db.0);
-        put_all(out, &self.keys, |out, key| put_bytes(out, key));
-        put_option(out, self.kind.as_ref(), |out, kind| out.put_u8(*kind as u8));
+        self.keys.put(out);
+        self.kind.put(out);
         out.put_u8(if self.again { AGAIN } else { 0 } | self.question.map_or(0, |_| HAS_QUESTION));
-        if let Some(question) = self.question {
-            out.put_u128(question);
-        }
+        Trailing::put(&self.question, out);
     }
 
-    pub(super) fn read(reader: &mut Reader) -> Decoded<Awaited> {
+    fn read(reader: &mut Reader) -> Decoded<Awaited> {
         let (waiter, db) = (reader.u64()?, Db(reader.u8()?));
-        let keys = read_all(reader, Reader::bytes)?;
-        let kind = read_option(reader, |reader| read_kind(reader.u8()?))?;
+        let (keys, kind) = Codec::read(reader)?;
         let flags = reader.u8()?;
-        let question = (flags & HAS_QUESTION != 0)
-            .then(|| reader.u128())
-            .transpose()?;
+        let question = read_if(flags & HAS_QUESTION != 0, reader)?;
         Ok(Awaited {
             waiter,
             db,

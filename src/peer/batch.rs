@@ -2,14 +2,12 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::message::{Request, Response};
-use super::parts::{put_all, put_term, read_all, read_term};
+use super::codec::{Codec, codec, messages};
+use super::services::APPLY;
+use super::{Request, Response};
 use crate::base::codec::{DecodeError, Decoded, Reader};
 use crate::base::id::Term;
 use crate::cluster::FEATURES;
-
-/// The number of [`Request::Apply`].
-pub(super) const APPLY: u8 = 4;
 
 /// Encoded [`Request::Apply`]s, each behind its length. They are numbered from 0.
 #[derive(Debug, Clone)]
@@ -31,19 +29,21 @@ pub struct Acknowledgement {
     pub exceptions: Vec<(u32, Exception)>,
 }
 
-/// What became of a change that is not simply stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exception {
-    /// See [`Response::Deposed`].
-    Deposed(Term),
-    /// See [`Response::Conflict`].
-    Conflict,
-    /// See [`Response::NonVoting`].
-    NonVoting,
-    /// It was not applied.
-    Refused,
-    /// It has to wait, and the others do not: ask [`Request::Delayed`] with this number.
-    Delayed(u64),
+messages! {
+    /// What became of a change that is not simply stored.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+    pub enum Exception: "exception" {
+        /// See [`Response::Deposed`].
+        1 => Deposed(term: Term),
+        /// See [`Response::Conflict`].
+        2 => Conflict,
+        /// See [`Response::NonVoting`].
+        3 => NonVoting,
+        /// It was not applied.
+        4 => Refused,
+        /// It has to wait, and the others do not: ask [`Request::Delayed`] with this number.
+        5 => Delayed(number: u64),
+    }
 }
 
 impl BatchWriter {
@@ -96,41 +96,18 @@ impl Acknowledgement {
         let found = self.exceptions.binary_search_by_key(&number, |it| it.0);
         Some(self.exceptions.get(found.ok()?)?.1)
     }
+}
 
-    pub(super) fn put(&self, out: &mut BytesMut) {
-        out.put_u32(self.count);
-        put_all(out, &self.exceptions, |out, (number, exception)| {
-            out.put_u32(*number);
-            match exception {
-                Exception::Deposed(term) => {
-                    out.put_u8(1);
-                    put_term(out, term);
-                }
-                Exception::Conflict => out.put_u8(2),
-                Exception::NonVoting => out.put_u8(3),
-                Exception::Refused => out.put_u8(4),
-                Exception::Delayed(number) => {
-                    out.put_u8(5);
-                    out.put_u64(*number);
-                }
-            }
-        });
+codec! { ChangeBatch, |it, out| it.0.put(out), |reader| ChangeBatch(reader.bytes()?) }
+
+impl Codec for Acknowledgement {
+    fn put(&self, out: &mut BytesMut) {
+        self.count.put(out);
+        self.exceptions.put(out);
     }
 
-    pub(super) fn read(reader: &mut Reader) -> Decoded<Acknowledgement> {
-        let count = reader.u32()?;
-        let exceptions: Vec<(u32, Exception)> = read_all(reader, |reader| {
-            let number = reader.u32()?;
-            let exception = match reader.u8()? {
-                1 => Exception::Deposed(read_term(reader)?),
-                2 => Exception::Conflict,
-                3 => Exception::NonVoting,
-                4 => Exception::Refused,
-                5 => Exception::Delayed(reader.u64()?),
-                _ => return Err(DecodeError::Unknown("exception")),
-            };
-            Ok((number, exception))
-        })?;
+    fn read(reader: &mut Reader) -> Decoded<Acknowledgement> {
+        let (count, exceptions): (u32, Vec<(u32, Exception)>) = Codec::read(reader)?;
         // One that a search misses would count as stored.
         if !exceptions.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(DecodeError::Invalid("order of exceptions"));
@@ -159,17 +136,18 @@ mod tests {
     use super::*;
     use crate::base::id::{Db, NodeId, Partition, Region};
     use crate::model::Delta;
+    use crate::peer::DeltaRequest;
 
     fn batch(count: u16) -> ChangeBatch {
         let mut writer = BatchWriter::default();
         for at in 0..count {
             let (db, partition) = (Db(0), Partition(at));
-            let change = Request::Apply {
+            let change = Request::Delta(DeltaRequest::Apply {
                 delta: Delta::new(Region { db, partition }),
                 term: None,
                 conditional: false,
                 exact: false,
-            };
+            });
             assert_eq!(writer.push(&change), u32::from(at));
         }
         writer.finish()
@@ -193,7 +171,7 @@ mod tests {
     #[test]
     fn nothing_but_deltas_is_read_from_a_batch() {
         let mut writer = BatchWriter::default();
-        writer.push(&Request::Changes(batch(1)));
+        writer.push(&Request::Delta(DeltaRequest::Changes(batch(1))));
         assert_eq!(writer.finish().changes().count(), 0);
     }
 

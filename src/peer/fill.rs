@@ -14,12 +14,12 @@ pub struct FillReport {
     /// The data that fits on my disk, once that is nearly full.
     pub disk_bound: Option<u64>,
     /// How much clients may write before my disk refuses writes; `None` if waiting for eviction would not help.
-    pub disk_room: Option<u64>,
+    pub disk_space: Option<u64>,
     /// A node is above its bound, and I have no key to evict for it.
     pub is_exhausted: bool,
 }
 
-wire!(struct FillReport { data, yours, max_data, disk_bound, disk_room, is_exhausted });
+wire!(struct FillReport { data, yours, max_data, disk_bound, disk_space, is_exhausted });
 
 impl FillReport {
     /// The size of the data above which keys are evicted.

@@ -1,8 +1,6 @@
 //! The id that a node of 0.2.0 gives the writes of a script: see [`crate::replication::former_scripts`].
 
-use bytes::{BufMut, BytesMut};
-
-use crate::base::codec::{Decoded, Reader};
+use super::codec::codec;
 
 /// A write that is to be done once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,27 +11,11 @@ pub struct IdempotencyId {
     pub again: bool,
 }
 
-/// Comes last in its message.
-pub(super) fn put_idempotency_id(idempotency_id: Option<IdempotencyId>, out: &mut BytesMut) {
-    if let Some(IdempotencyId { number, again }) = idempotency_id {
-        out.put_u64(number);
-        out.put_u8(again.into());
-    }
-}
-
-pub(super) fn read_idempotency_id(reader: &mut Reader) -> Decoded<Option<IdempotencyId>> {
-    match reader.remaining() {
-        0 => Ok(None),
-        _ => Ok(Some(IdempotencyId {
-            number: reader.u64()?,
-            again: reader.u8()? != 0,
-        })),
-    }
-}
+codec!(struct IdempotencyId { number, again });
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
+    use bytes::{Bytes, BytesMut};
 
     use super::*;
     use crate::base::id::{Db, Partition, Region};
@@ -41,7 +23,7 @@ mod tests {
     use crate::commands::core::session::Quorum;
     use crate::model::Delta;
     use crate::model::delta::Answered;
-    use crate::peer::Request;
+    use crate::peer::{CommandRequest, DeltaRequest, Request};
 
     fn sent(request: &Request) -> Request {
         let mut wire = BytesMut::new();
@@ -56,7 +38,7 @@ mod tests {
             again: true,
         });
         let args = vec![Bytes::from("GET")];
-        let execute = Request::Execute {
+        let execute = Request::Command(CommandRequest::Execute {
             step: Default::default(),
             hops: 1,
             db: Db(0),
@@ -64,7 +46,7 @@ mod tests {
             args,
             idempotency_id,
             until_ms: None,
-        };
+        });
         let answered = Some(Box::new(Answered {
             idempotency_id: 7,
             reply: "+OK".into(),
@@ -76,15 +58,17 @@ mod tests {
                 partition: Partition(1),
             })
         };
-        let apply = Request::Apply {
+        let apply = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,
             conditional: false,
             exact: false,
-        };
+        });
         assert!(
-            matches!(sent(&execute), Request::Execute { idempotency_id: read, .. } if read == idempotency_id)
+            matches!(sent(&execute), Request::Command(CommandRequest::Execute { idempotency_id: read, .. }) if read == idempotency_id)
         );
-        assert!(matches!(sent(&apply), Request::Apply { delta, .. } if delta.answered == answered));
+        assert!(
+            matches!(sent(&apply), Request::Delta(DeltaRequest::Apply { delta, .. }) if delta.answered == answered)
+        );
     }
 }

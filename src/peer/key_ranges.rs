@@ -4,10 +4,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::parts::{put_all, put_option, read_all, read_option};
+use super::codec::{Codec, codec, put_all, read_all};
 use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
-use crate::causality::Cell;
 use crate::causality::dot::{put_dots, read_dots};
 use crate::replica::{Described, HeldVersions, KeyRange, PageEnd, RangeContents, RangeFindings};
 
@@ -20,7 +19,7 @@ pub(super) fn put_described(out: &mut BytesMut, key_ranges: &[Described]) {
         match said {
             RangeContents::Rows(hashes) => {
                 out.put_u8(0);
-                put_all(out, hashes, |out, hash| out.put_u128(*hash));
+                hashes.put(out);
             }
             RangeContents::Digest(rows, digest) => {
                 out.put_u8(1);
@@ -74,16 +73,11 @@ fn read_name(reader: &mut Reader, last: &Bytes) -> Decoded<Bytes> {
 }
 
 pub(super) fn put_found(out: &mut BytesMut, found: &RangeFindings) {
-    put_all(out, &found.rows, |out, (row, cell)| {
-        put_bytes(out, row);
-        cell.put(out);
-    });
+    found.rows.put(out);
     for places in [&found.lacking, &found.differing, &found.empty] {
         put_all(out, places, |out, place| put_varint(out, (*place).into()));
     }
-    put_option(out, found.reached.as_ref(), |out, reached| {
-        put_bytes(out, &reached.row)
-    });
+    found.reached.as_ref().map(|end| end.row.clone()).put(out);
     out.put_u64(found.incarnation);
     if let Some(reached) = &found.reached {
         out.put_u32(reached.key_range);
@@ -94,11 +88,11 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
     let place = |reader: &mut Reader| {
         u32::try_from(reader.varint()?).map_err(|_| DecodeError::Invalid("place"))
     };
-    let rows = read_all(reader, |reader| Ok((reader.bytes()?, Cell::read(reader)?)))?;
+    let rows = Codec::read(reader)?;
     let lacking = read_all(reader, place)?;
     let differing = read_all(reader, place)?;
     let empty = read_all(reader, place)?;
-    let end = read_option(reader, Reader::bytes)?;
+    let end = Option::<Bytes>::read(reader)?;
     let incarnation = reader.u64()?;
     let reached = end.map(|row| reader.u32().map(|key_range| PageEnd { key_range, row }));
     Ok(RangeFindings {
@@ -111,18 +105,20 @@ pub(super) fn read_found(reader: &mut Reader) -> Decoded<RangeFindings> {
     })
 }
 
-pub(super) fn put_held(out: &mut BytesMut, held: &HeldVersions) {
+codec! { HeldVersions, |it, out| put_held(out, it), |reader| read_held(reader)? }
+
+fn put_held(out: &mut BytesMut, held: &HeldVersions) {
     let mut last = Bytes::new();
     put_all(out, &held.rows, |out, (row, dots)| {
         put_name(out, &last, row);
         last = row.clone();
         put_dots(out, dots);
     });
-    put_option(out, held.next.as_ref(), |out, row| put_bytes(out, row));
+    held.next.put(out);
     out.put_u64(held.incarnation);
 }
 
-pub(super) fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
+fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
     let mut last = Bytes::new();
     let rows = read_all(reader, |reader| {
         last = read_name(reader, &last)?;
@@ -130,7 +126,7 @@ pub(super) fn read_held(reader: &mut Reader) -> Decoded<HeldVersions> {
     })?;
     Ok(HeldVersions {
         rows,
-        next: read_option(reader, Reader::bytes)?,
+        next: Option::<Bytes>::read(reader)?,
         incarnation: reader.u64()?,
     })
 }

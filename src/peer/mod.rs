@@ -9,22 +9,21 @@
 mod awaited;
 mod batch;
 mod changed_keys;
-mod encoding;
+mod codec;
 mod export;
 mod fill;
 pub mod frame;
 pub mod handshake;
 mod idempotency;
 mod key_ranges;
-pub mod message;
 mod news;
 mod objection;
 mod parts;
 mod question;
 mod refusal;
+pub mod response;
 mod scripts;
-mod server_messages;
-mod step_messages;
+mod services;
 mod weight;
 
 pub use awaited::Awaited;
@@ -33,12 +32,13 @@ pub use changed_keys::{ChangedKeys, KeyLogPage};
 pub use export::{FeedPlan, FeedStep};
 pub use fill::FillReport;
 pub use idempotency::IdempotencyId;
-pub use message::{Leased, Request, Response};
 pub use objection::Objection;
 pub use question::RowQuestion;
 pub use refusal::PeerRefusal;
+pub use response::{Leased, PendingResponse, Response};
 pub use scripts::{FailoverLog, FailoverUpdate};
-pub use server_messages::{CountUpdate, ServerRequest, Topic};
-pub use step_messages::{
-    Action, Attempt, Found, Gathered, PartState, Query, StepOptions, StepRequest, StepResponse,
+pub use services::{
+    Action, Attempt, ClientRequest, ClusterRequest, CommandRequest, CountUpdate, DeltaRequest,
+    FetchRequest, Found, Gathered, LargeRequest, PartState, Query, Request, ServerRequest,
+    StepOptions, StepRequest, StepResponse, SyncRequest, TermRequest, Topic,
 };

@@ -1,61 +1,22 @@
 //! Messages to subscribers and questions about them, as bytes.
 
-use bytes::{BufMut, BytesMut};
-
-use super::parts::{put_all, put_option, read_all, read_option};
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
+use super::codec::codec;
 use crate::commands::node::pubsub::{Listening, News};
 
-pub(super) fn put_news(news: &News, out: &mut BytesMut) {
-    out.put_u8(news.shard.into());
-    put_bytes(out, &news.channel);
-    put_bytes(out, &news.message);
-}
-
-pub(super) fn read_news(reader: &mut Reader) -> Decoded<News> {
-    Ok(News {
-        shard: reader.u8()? != 0,
-        channel: reader.bytes()?,
-        message: reader.bytes()?,
-    })
-}
-
-pub(super) fn put_listening(asked: &Listening, out: &mut BytesMut) {
-    match asked {
-        Listening::Channels { shard, pattern } => {
-            out.put_u8(1);
-            out.put_u8((*shard).into());
-            put_option(out, pattern.as_ref(), |out, pattern| {
-                put_bytes(out, pattern)
-            });
-        }
-        Listening::Numbers { shard, channels } => {
-            out.put_u8(2);
-            out.put_u8((*shard).into());
-            put_all(out, channels, |out, channel| put_bytes(out, channel));
-        }
-        Listening::Patterns => out.put_u8(3),
-    }
-}
-
-pub(super) fn read_listening(reader: &mut Reader) -> Decoded<Listening> {
-    match reader.u8()? {
-        1 => Ok(Listening::Channels {
-            shard: reader.u8()? != 0,
-            pattern: read_option(reader, Reader::bytes)?,
-        }),
-        2 => Ok(Listening::Numbers {
-            shard: reader.u8()? != 0,
-            channels: read_all(reader, Reader::bytes)?,
-        }),
-        3 => Ok(Listening::Patterns),
-        _ => Err(DecodeError::Unknown("question about subscribers")),
-    }
-}
+codec!(struct News { shard, channel, message });
+codec!(enum Listening: "question about subscribers" {
+    1 => Channels { shard, pattern },
+    2 => Numbers { shard, channels },
+    3 => Patterns,
+});
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
+
     use super::*;
+    use crate::base::codec::Reader;
+    use crate::peer::codec::Codec;
 
     #[test]
     fn news_and_questions_arrive_as_they_were_sent() {
@@ -65,8 +26,8 @@ mod tests {
             message: "m\r\n".into(),
         };
         let mut wire = BytesMut::new();
-        put_news(&news, &mut wire);
-        assert_eq!(read_news(&mut Reader::new(wire.freeze())), Ok(news));
+        news.put(&mut wire);
+        assert_eq!(News::read(&mut Reader::new(wire.freeze())), Ok(news));
         for asked in [
             Listening::Channels {
                 shard: true,
@@ -83,8 +44,8 @@ mod tests {
             Listening::Patterns,
         ] {
             let mut wire = BytesMut::new();
-            put_listening(&asked, &mut wire);
-            assert_eq!(read_listening(&mut Reader::new(wire.freeze())), Ok(asked));
+            asked.put(&mut wire);
+            assert_eq!(Listening::read(&mut Reader::new(wire.freeze())), Ok(asked));
         }
     }
 }

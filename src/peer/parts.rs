@@ -1,59 +1,67 @@
 //! What several messages are made of, as bytes.
 
-use bytes::{BufMut, BytesMut};
+use std::collections::BTreeSet;
 
-use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes, put_varint};
-use crate::base::id::{NodeId, Partition, Term};
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::codec::{Compact, codec};
+use super::{
+    FillReport, KeyLogPage, PeerRefusal, ServerRequest, StepOptions, StepRequest, StepResponse,
+};
+use crate::base::codec::{DecodeError, Decoded, Reader, put_bytes};
+use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::kind::Kind;
-use crate::base::wire::Wire;
-use crate::causality::Clock;
+use crate::base::wire::{Wire, wire};
+use crate::causality::cell::RowChange;
+use crate::causality::text::Loan;
+use crate::causality::{Cell, Clock, Dot};
+use crate::cluster::{Digest, Health, Membership, Outlook};
+use crate::commands::acl::UserRecord;
+use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::core::session::{MAX_ZONES, Quorum};
-use crate::model::Delta;
-use crate::model::delta::Answered;
-use crate::replica::Snapshot;
-use crate::resp::ReplyShape;
+use crate::config::SettingRecord;
+use crate::model::KeySet;
+use crate::replica::{Snapshot, Tally};
+use crate::resp::{Reply, ReplyShape};
+use crate::storage::backup::FramePosition;
+use crate::storage::backup::catalog::CatalogEntry;
 
-pub(super) fn put_all<T>(out: &mut BytesMut, items: &[T], mut put: impl FnMut(&mut BytesMut, &T)) {
-    put_varint(out, items.len() as u64);
-    items.iter().for_each(|item| put(out, item));
+/// Implements [`Codec`](super::codec::Codec) by two functions that the types already have.
+macro_rules! encoded_by {
+    ($put:ident, $read:ident: $($type:ty),*) => {
+        $(codec!($type, |it, out| <$type>::$put(it, out), |reader| <$type>::$read(reader)?);)*
+    };
 }
 
-pub(super) fn read_all<T>(
-    reader: &mut Reader,
-    mut read: impl FnMut(&mut Reader) -> Decoded<T>,
-) -> Decoded<Vec<T>> {
-    (0..reader.count()?).map(|_| read(reader)).collect()
-}
+encoded_by!(encode, decode: bool, u128, Bytes, Db, Partition, Region, NodeId, Term, Quorum, CommandOutcome);
+encoded_by!(encode, decode: FillReport, KeyLogPage, SettingRecord, ServerRequest, StepOptions, StepRequest, StepResponse);
+encoded_by!(put, read: Cell, Clock, Digest, Dot, Health, KeySet, Loan, Membership, Outlook, Reply, RowChange);
+encoded_by!(put, decode: CatalogEntry);
 
-/// Comes last in its message.
-pub(super) fn put_delta(delta: &Delta, out: &mut BytesMut) {
-    delta.put(out);
-    if let Some(Answered {
-        idempotency_id,
-        reply,
-    }) = delta.answered.as_deref()
-    {
-        out.put_u64(*idempotency_id);
-        put_bytes(out, reply);
-    }
-}
-
-pub(super) fn read_delta(reader: &mut Reader) -> Decoded<Delta> {
-    let mut delta = Delta::read(reader)?;
-    if reader.remaining() > 0 {
-        delta.answered = Some(Box::new(Answered {
-            idempotency_id: reader.u64()?,
-            reply: reader.bytes()?,
-        }));
-    }
-    Ok(delta)
-}
+codec! { u8, |it, out| out.put_u8(*it), |reader| reader.u8()? }
+codec! { u16, |it, out| out.put_u16(*it), |reader| reader.u16()? }
+codec! { u32, |it, out| out.put_u32(*it), |reader| reader.u32()? }
+codec! { u64, |it, out| out.put_u64(*it), |reader| reader.u64()? }
+codec! { String, |it, out| put_bytes(out, it.as_bytes()), |reader| reader.text()? }
+codec! { Kind, |it, out| out.put_u8(*it as u8), |reader| read_kind(reader.u8()?)? }
+codec! { ReplyShape, |it, out| out.put_u8(*it as u8), |reader| read_shape(reader)? }
+codec! { UserRecord, |it, out| out.put_slice(&it.encode()), |reader| UserRecord::read(reader)? }
+codec! { PeerRefusal, |it, out| it.to_string().put(out), |reader| PeerRefusal::of_text(reader.text()?) }
+codec!(
+    BTreeSet<u16>,
+    |it, out| Vec::from_iter(it.iter().copied()).put(out),
+    |reader| BTreeSet::from_iter(Vec::<u16>::read(reader)?)
+);
+codec!(struct FramePosition { at, frames });
+codec!(struct Snapshot { incarnation as Compact, clock, clear, branches });
+codec!(struct Tally { keys, expiring, tombstones, next_deadline, siblings });
+wire! { Quorum, |it, out| put_quorum(*it, out), |reader| read_quorum(reader)? }
 
 pub(super) fn read_kind(number: u8) -> Decoded<Kind> {
     Kind::of_number(number).ok_or(DecodeError::Unknown("kind"))
 }
 
-pub(super) fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
+fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
     let number = reader.u8()?;
     let shapes = [
         ReplyShape::Array,
@@ -69,51 +77,6 @@ pub(super) fn read_shape(reader: &mut Reader) -> Decoded<ReplyShape> {
         .ok_or(DecodeError::Unknown("shape"))
 }
 
-pub(super) fn put_option<T>(
-    out: &mut BytesMut,
-    item: Option<&T>,
-    put: impl FnOnce(&mut BytesMut, &T),
-) {
-    out.put_u8(item.is_some().into());
-    if let Some(item) = item {
-        put(out, item);
-    }
-}
-
-pub(super) fn read_option<T>(
-    reader: &mut Reader,
-    read: impl FnOnce(&mut Reader) -> Decoded<T>,
-) -> Decoded<Option<T>> {
-    match reader.u8()? {
-        0 => Ok(None),
-        1 => read(reader).map(Some),
-        _ => Err(DecodeError::Invalid("option")),
-    }
-}
-
-pub(super) fn put_term(out: &mut BytesMut, term: &Term) {
-    put_varint(out, term.number);
-    out.put_u64(term.node.0);
-}
-
-pub(super) fn read_term(reader: &mut Reader) -> Decoded<Term> {
-    Ok(Term {
-        number: reader.varint()?,
-        node: NodeId(reader.u64()?),
-    })
-}
-
-pub(super) fn put_terms(out: &mut BytesMut, terms: &[(Partition, Term)]) {
-    put_all(out, terms, |out, (partition, term)| {
-        out.put_u16(partition.0);
-        put_term(out, term);
-    });
-}
-
-pub(super) fn read_claim(reader: &mut Reader) -> Decoded<(Partition, Term)> {
-    Ok((Partition(reader.u16()?), read_term(reader)?))
-}
-
 const STRICT_KNOWN: u8 = 1;
 const STRICT: u8 = 2;
 const REPORT: u8 = 4;
@@ -121,7 +84,7 @@ const TRACE: u8 = 8;
 /// The number of zones begins at this bit.
 const ZONES: u32 = 4;
 
-pub(super) fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
+fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
     if let Some(writer) = quorum.writer {
         out.put_slice(&WRITER_FOLLOWS);
         writer.encode(out);
@@ -140,7 +103,7 @@ pub(super) fn put_quorum(quorum: Quorum, out: &mut BytesMut) {
 /// No quorum is encoded like this. It is sent only while all members have [`TRACKING`](crate::cluster::TRACKING).
 const WRITER_FOLLOWS: [u8; 3] = [0, 0, STRICT];
 
-pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
+fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
     let asked = |n: u8| (n > 0).then_some(n);
     let (mut raw, mut writer) = ([reader.u8()?, reader.u8()?, reader.u8()?], None);
     if raw == WRITER_FOLLOWS {
@@ -158,21 +121,5 @@ pub(super) fn read_quorum(reader: &mut Reader) -> Decoded<Quorum> {
         report: flags & REPORT != 0,
         trace: flags & TRACE != 0,
         writer,
-    })
-}
-
-pub(super) fn put_snapshot(snapshot: &Snapshot, out: &mut BytesMut) {
-    put_varint(out, snapshot.incarnation);
-    snapshot.clock.put(out);
-    put_option(out, snapshot.clear.as_ref(), |out, clear| clear.put(out));
-    put_all(out, &snapshot.branches, |out, hash| out.put_u128(*hash));
-}
-
-pub(super) fn read_snapshot(reader: &mut Reader) -> Decoded<Snapshot> {
-    Ok(Snapshot {
-        incarnation: reader.varint()?,
-        clock: Clock::read(reader)?,
-        clear: read_option(reader, Clock::read)?,
-        branches: read_all(reader, Reader::u128)?,
     })
 }

@@ -1,14 +1,15 @@
 //! A read's question about a row, and its answer.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use smallvec::SmallVec;
 
-use super::message::Request;
-use crate::base::codec::{Decoded, Reader, put_bytes};
+use super::Request;
+use super::codec::codec;
 use crate::base::id::Region;
 use crate::causality::Dot;
-use crate::causality::cell::{RowAnswer, RowChange};
+use crate::causality::cell::RowAnswer;
 use crate::causality::dot::{put_dots, read_dots};
-use crate::model::delta::{put_region, read_region};
+use crate::peer::SyncRequest;
 
 /// A [`Request::Row`] as one of several.
 #[derive(Debug, Clone)]
@@ -25,34 +26,10 @@ impl RowQuestion {
     /// The request that asks it alone.
     pub fn alone(self) -> Request {
         let RowQuestion { region, row, dots } = self;
-        Request::Row { region, row, dots }
-    }
-
-    pub(super) fn read(reader: &mut Reader) -> Decoded<RowQuestion> {
-        Ok(RowQuestion {
-            region: read_region(reader)?,
-            row: reader.bytes()?,
-            dots: read_dots(reader)?,
-        })
+        Request::Sync(SyncRequest::Row { region, row, dots })
     }
 }
 
-pub(super) fn put_question(out: &mut BytesMut, region: Region, row: &[u8], dots: &[Dot]) {
-    put_region(region, out);
-    put_bytes(out, row);
-    put_dots(out, dots);
-}
-
-pub(super) fn put_row_answer(out: &mut BytesMut, answer: &RowAnswer) {
-    answer.change.put(out);
-    put_dots(out, &answer.unseen);
-    out.put_u128(answer.digest);
-}
-
-pub(super) fn read_row_answer(reader: &mut Reader) -> Decoded<RowAnswer> {
-    Ok(RowAnswer {
-        change: RowChange::read(reader)?,
-        unseen: read_dots(reader)?,
-        digest: reader.u128()?,
-    })
-}
+codec!(struct RowQuestion { region, row, dots });
+codec! { SmallVec<[Dot; 2]>, |it, out| put_dots(out, it), |reader| read_dots(reader)? }
+codec!(struct RowAnswer { change, unseen, digest });

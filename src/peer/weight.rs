@@ -2,11 +2,12 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::encoding::put_execute;
-use super::message::{Request, Response};
+use super::services::put_execute;
+use super::{Request, Response};
 use crate::base::codec::put_varint;
 use crate::base::id::Region;
 use crate::model::{Delta, KeySet};
+use crate::peer::{CommandRequest, DeltaRequest, SyncRequest};
 use crate::replica::weigh;
 
 /// What an argument costs beside its bytes: a long list of short ones is slow as well.
@@ -16,7 +17,9 @@ impl Request {
     /// The delta that it carries.
     pub fn delta(&self) -> Option<&Delta> {
         match self {
-            Request::Apply { delta, .. } | Request::Keep { delta, .. } => Some(delta),
+            Request::Delta(
+                DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+            ) => Some(delta),
             _ => None,
         }
     }
@@ -24,7 +27,9 @@ impl Request {
     /// That delta, to give its texts another form.
     pub fn delta_mut(&mut self) -> Option<&mut Delta> {
         match self {
-            Request::Apply { delta, .. } | Request::Keep { delta, .. } => Some(delta),
+            Request::Delta(
+                DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+            ) => Some(delta),
             _ => None,
         }
     }
@@ -32,16 +37,22 @@ impl Request {
     /// The one region whose lock it needs. Commands look for themselves.
     pub fn region(&self) -> Option<Region> {
         match self {
-            Request::Apply { delta, .. } | Request::Keep { delta, .. } => Some(delta.region),
-            Request::Row { region, .. }
-            | Request::Leaves { region, .. }
-            | Request::Compare { region, .. }
-            | Request::Held { region, .. }
-            | Request::Scan { region, .. }
-            | Request::Has { region, .. }
-            | Request::Pull(region)
-            | Request::Snapshot(region)
-            | Request::Incarnation(region) => Some(*region),
+            Request::Delta(
+                DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+            ) => Some(delta.region),
+            Request::Sync(
+                SyncRequest::Row { region, .. }
+                | SyncRequest::Leaves { region, .. }
+                | SyncRequest::Compare { region, .. }
+                | SyncRequest::Held { region, .. },
+            )
+            | Request::Command(CommandRequest::Scan { region, .. })
+            | Request::Delta(DeltaRequest::Has { region, .. })
+            | Request::Sync(
+                SyncRequest::Pull(region)
+                | SyncRequest::Snapshot(region)
+                | SyncRequest::Incarnation(region),
+            ) => Some(*region),
             _ => None,
         }
     }
@@ -49,7 +60,7 @@ impl Request {
     /// The keys of its region that it needs; none if it is about the region as a whole.
     pub fn keys(&self) -> Option<KeySet> {
         match self {
-            Request::Row { row, .. } => Some(KeySet::of_row(row)),
+            Request::Sync(SyncRequest::Row { row, .. }) => Some(KeySet::of_row(row)),
             request => request.delta().map(Delta::keys),
         }
     }
@@ -57,7 +68,7 @@ impl Request {
     /// About how many bytes a command or a delta takes; 0 for other requests.
     pub fn weight(&self) -> usize {
         match self {
-            Request::Execute { args, .. } => {
+            Request::Command(CommandRequest::Execute { args, .. }) => {
                 args.iter().map(|arg| ARGUMENT_BYTES + arg.len()).sum()
             }
             request => request.delta().map_or(0, Delta::weight),
@@ -74,14 +85,16 @@ impl Request {
     ) -> Vec<Bytes> {
         let (mut pieces, mut out) = (Vec::new(), BytesMut::new());
         match self {
-            Request::Execute { .. } => put_execute(self, &mut out, |out, arg| {
-                put_varint(out, arg.len() as u64);
-                if arg.len() > shared {
-                    pieces.extend([encoded(out.split().freeze()), arg.clone()]);
-                } else {
-                    out.put_slice(arg);
-                }
-            }),
+            Request::Command(execute @ CommandRequest::Execute { .. }) => {
+                put_execute(execute, &mut out, |out, arg| {
+                    put_varint(out, arg.len() as u64);
+                    if arg.len() > shared {
+                        pieces.extend([encoded(out.split().freeze()), arg.clone()]);
+                    } else {
+                        out.put_slice(arg);
+                    }
+                })
+            }
             request => {
                 out.reserve(request.weight());
                 request.put(features, &mut out);

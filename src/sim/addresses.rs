@@ -50,8 +50,8 @@ fn first_port(at: usize) -> u16 {
 
 impl Addresses {
     /// A machine's port. Its first life has the first port, which is what founders know of each other.
-    pub fn port(&self, at: usize, life: u64) -> u16 {
-        let moved = self.ports.get(&at).filter(|_| life > 1);
+    pub fn port(&self, at: usize, incarnation: u64) -> u16 {
+        let moved = self.ports.get(&at).filter(|_| incarnation > 1);
         moved.copied().unwrap_or(first_port(at))
     }
 

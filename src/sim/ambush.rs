@@ -14,7 +14,7 @@ use crate::base::id::{Db, NodeId, Partition, Region};
 
 /// How long a change of owners may take that is waited for, and how often to look.
 const HANDING_OVER: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Directed links between nodes.
 type Ways = Vec<(NodeId, NodeId)>;
@@ -120,7 +120,7 @@ impl Source {
         }
         let end = Instant::now() + HANDING_OVER;
         while self.seen_by(&strangers, region) == former && Instant::now() < end {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         let after = self.cut_off(&owners);
         self.heal(before.into_iter().filter(|way| !after.contains(way)));

@@ -312,14 +312,14 @@ async fn list(world: &World, at: usize, db: Db) -> Result<BTreeSet<Bytes>, Strin
     let mut cursor = Bytes::from_static(b"0");
     let mut found = BTreeSet::new();
     loop {
-        let told = ask(world, at, db, &[b"SCAN", &cursor, b"COUNT", b"7"])
+        let received = ask(world, at, db, &[b"SCAN", &cursor, b"COUNT", b"7"])
             .await
             .reply;
-        let Reply::Array(parts) = &told else {
-            return Err(format!("node {at} does not scan: {told:?}"));
+        let Reply::Array(parts) = &received else {
+            return Err(format!("node {at} does not scan: {received:?}"));
         };
         let [Reply::Bulk(next), Reply::Array(keys)] = &parts[..] else {
-            return Err(format!("a scan: {told:?}"));
+            return Err(format!("a scan: {received:?}"));
         };
         found.extend(keys.iter().filter_map(|key| {
             if let Reply::Bulk(key) = key {
@@ -402,7 +402,7 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
     let rows = rows
         .into_iter()
         .filter(|(row, _)| !index(row))
-        .map(|(row, raw)| Ok((row, said_to_others(replica, raw)?)));
+        .map(|(row, raw)| Ok((row, replicated_part(replica, raw)?)));
     let rows: Result<BTreeMap<Bytes, Bytes>, String> = rows.collect();
     Ok(rows?
         .into_iter()
@@ -411,7 +411,7 @@ fn rows_of(replica: &Replica, region: Region) -> Result<BTreeMap<Bytes, Bytes>, 
 }
 
 /// A stored row without what its replica knows for itself; nothing if there is nothing else.
-fn said_to_others(replica: &Replica, raw: Bytes) -> Result<Bytes, String> {
+fn replicated_part(replica: &Replica, raw: Bytes) -> Result<Bytes, String> {
     let mut cell = Cell::read_stored(&mut Reader::new(raw)).map_err(|error| error.to_string())?;
     load_stored(&**replica.store(), &mut cell).map_err(|fault| fault.to_string())?;
     let mut out = Vec::new();

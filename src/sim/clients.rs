@@ -52,7 +52,7 @@ pub struct SimClient {
 
 /// What came of a command.
 #[derive(Debug)]
-pub struct Told {
+pub struct ClientResult {
     /// What is certain.
     pub outcome: Outcome,
     /// The reply, if one came.
@@ -61,19 +61,19 @@ pub struct Told {
     pub wrote: Option<(Region, Dot)>,
 }
 
-impl Told {
-    fn of(finished: Option<Finished>) -> Told {
+impl ClientResult {
+    fn of(finished: Option<Finished>) -> ClientResult {
         let Some(Finished {
             reply,
             wrote,
             outcome,
         }) = finished
         else {
-            return Told::nothing(Outcome::Unknown);
+            return ClientResult::nothing(Outcome::Unknown);
         };
         check_agreement(outcome, &reply);
         let (outcome, wrote) = (outcome_of(&reply), wrote.last());
-        Told {
+        ClientResult {
             outcome,
             reply,
             wrote,
@@ -81,9 +81,9 @@ impl Told {
     }
 
     /// No command replies so: nobody takes it for an answer.
-    fn nothing(outcome: Outcome) -> Told {
+    fn nothing(outcome: Outcome) -> ClientResult {
         let (reply, wrote) = (Reply::NilArray, None);
-        Told {
+        ClientResult {
             outcome,
             reply,
             wrote,
@@ -128,15 +128,15 @@ impl SimClient {
         deed: impl FnOnce(&Reply) -> Deed,
     ) {
         let began = self.history.lock().moment();
-        let told = self.ask(db, args).await;
-        let deed = deed(&told.reply);
-        self.note(key, began, deed, &told);
+        let received = self.ask(db, args).await;
+        let deed = deed(&received.reply);
+        self.note(key, began, deed, &received);
     }
 
-    pub(super) fn note(&self, key: &SimKey, began: u64, deed: Deed, told: &Told) {
+    pub(super) fn note(&self, key: &SimKey, began: u64, deed: Deed, received: &ClientResult) {
         let mut history = self.history.lock();
         let ended = history.moment();
-        let (outcome, wrote) = (told.outcome, told.wrote);
+        let (outcome, wrote) = (received.outcome, received.wrote);
         history.note(
             key,
             Op {
@@ -161,15 +161,15 @@ impl SimClient {
             let spec = commands::resolve(&args).expect("SET exists");
             Task::new(spec, args, Db(0), self.quorum)
         });
-        let (tell, told) = oneshot::channel();
+        let (sender, received) = oneshot::channel();
         env.spawn(Box::pin(async move {
-            let _ = tell.send(pipeline(&node.coordinator, first, second).await);
+            let _ = sender.send(pipeline(&node.coordinator, first, second).await);
         }));
-        let finished = timeout(TIMEOUT, told).await.ok().and_then(Result::ok);
+        let finished = timeout(TIMEOUT, received).await.ok().and_then(Result::ok);
         let finished = finished.map_or([None, None], |both| both.map(Some));
         for (value, finished) in values.into_iter().zip(finished) {
             let began = self.history.lock().moment();
-            self.note(key, began, Deed::Set(value), &Told::of(finished));
+            self.note(key, began, Deed::Set(value), &ClientResult::of(finished));
         }
     }
 
@@ -191,9 +191,9 @@ impl SimClient {
             && self.world.forsaken.lock().contains(&at)
     }
 
-    pub(super) async fn ask(&mut self, db: Db, args: &[&[u8]]) -> Told {
+    pub(super) async fn ask(&mut self, db: Db, args: &[&[u8]]) -> ClientResult {
         let at = self.some_node();
-        let told = ask_as(
+        let received = ask_as(
             &self.world,
             at,
             Asking {
@@ -204,8 +204,8 @@ impl SimClient {
             args,
         )
         .await;
-        self.wrote = told.wrote.or(self.wrote);
-        match &told.reply {
+        self.wrote = received.wrote.or(self.wrote);
+        match &received.reply {
             Reply::Error(why) => self.history.lock().note_refusal(why),
             Reply::NilArray => self.history.lock().note_refusal(b"no answer"),
             _ => {}
@@ -218,29 +218,29 @@ impl SimClient {
         let number = self.number;
         let now = self.world.net.now_ms();
         tracing::trace!(
-            "{now} ms: client {number} at node {at}, {db:?}: {:?}: {told:?}",
+            "{now} ms: client {number} at node {at}, {db:?}: {:?}: {received:?}",
             words()
         );
         if let ([b"SET", _, value, ..], Outcome::Unknown, Reply::Error(_)) =
-            (args, told.outcome, &told.reply)
+            (args, received.outcome, &received.reply)
         {
             self.world.oracle.lock().sees_given_up(now, value);
         }
         if let ([b"SET", ..], Db(0), Some(true), Some((region, dot))) =
-            (args, db, self.quorum.strict, told.wrote)
-            && told.reply == Reply::ok()
+            (args, db, self.quorum.strict, received.wrote)
+            && received.reply == Reply::ok()
             && let Err(why) = leases::holders_have(&self.world, region, dot)
         {
             self.world.oracle.lock().violate(why);
         }
-        let mut event = format!("{} {:?} ", self.number, told.outcome).into_bytes();
+        let mut event = format!("{} {:?} ", self.number, received.outcome).into_bytes();
         args.iter().for_each(|arg| event.extend_from_slice(arg));
-        event.extend_from_slice(format!("{:?}", told.reply).as_bytes());
+        event.extend_from_slice(format!("{:?}", received.reply).as_bytes());
         self.world
             .oracle
             .lock()
             .trace(self.world.net.now_ms(), &event);
-        told
+        received
     }
 
     pub(super) fn value(&mut self) -> Bytes {
@@ -267,7 +267,7 @@ pub struct Asking {
 }
 
 /// Sends a command to a node as a new connection.
-pub async fn ask(world: &World, at: usize, db: Db, args: &[&[u8]]) -> Told {
+pub async fn ask(world: &World, at: usize, db: Db, args: &[&[u8]]) -> ClientResult {
     ask_as(
         world,
         at,
@@ -282,20 +282,20 @@ pub async fn ask(world: &World, at: usize, db: Db, args: &[&[u8]]) -> Told {
 }
 
 /// Sends a command to a node as one of its connections.
-pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]) -> Told {
+pub async fn ask_as(world: &World, at: usize, mut asking: Asking, args: &[&[u8]]) -> ClientResult {
     if world.plant() == Some(Plant::StandInCountsAsOwner) {
         asking.quorum.strict = Some(false);
     }
     let Some((node, env)) = world.node(at) else {
-        return Told::nothing(Outcome::NotDone);
+        return ClientResult::nothing(Outcome::NotDone);
     };
     let args: Vec<Bytes> = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
-    let (tell, told) = oneshot::channel();
+    let (sender, received) = oneshot::channel();
     env.spawn(Box::pin(async move {
         // The client may have given up.
-        let _ = tell.send(execute(&node.coordinator, asking, args).await);
+        let _ = sender.send(execute(&node.coordinator, asking, args).await);
     }));
-    Told::of(timeout(TIMEOUT, told).await.ok().and_then(Result::ok))
+    ClientResult::of(timeout(TIMEOUT, received).await.ok().and_then(Result::ok))
 }
 
 /// What a connection does with two writes of one key.

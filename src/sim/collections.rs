@@ -235,10 +235,11 @@ pub fn check_set(ops: &[Op], there: &BTreeSet<Bytes>) -> Result<(), String> {
                 "{member:?} was added, never removed, and is not there"
             ));
         }
-        let told = |other: &Op| {
+        let received = |other: &Op| {
             other.is_acknowledged() && op.is_acknowledged() && op.was_over(other.began)
         };
-        let removed = removals.find(|other| matches!(other.deed, Deed::Leave(_)) && told(other));
+        let removed =
+            removals.find(|other| matches!(other.deed, Deed::Leave(_)) && received(other));
         if let Some(removed) = removed.filter(|_| there.contains(member)) {
             return Err(format!(
                 "{member:?} was removed by {removed:?} and is there"

@@ -67,7 +67,7 @@ pub struct Pace {
 /// The simulated environment of a node, from one start to the next crash or stop.
 pub struct SimEnv {
     me: NodeId,
-    life: u64,
+    incarnation: u64,
     net: Arc<Net>,
     clock: Arc<WallClock>,
     pace: Pace,
@@ -127,14 +127,14 @@ impl SimEnv {
     /// The world of life number `life` of `me`.
     pub fn new(
         me: NodeId,
-        life: u64,
+        incarnation: u64,
         net: Arc<Net>,
         (clock, pace): (Arc<WallClock>, Pace),
         rng: Rng,
     ) -> Arc<SimEnv> {
         Arc::new(SimEnv {
             me,
-            life,
+            incarnation,
             net,
             clock,
             pace,
@@ -239,7 +239,7 @@ impl Env for SimEnv {
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Result<Response, CallError>> {
-        let send = |request: &Request| self.net.call((self.me, self.life), to, request);
+        let send = |request: &Request| self.net.call((self.me, self.incarnation), to, request);
         let interceptor = self.net.interceptor.lock().clone();
         match interceptor {
             Some(interceptor) => interceptor((self.me, to), request.clone(), &send),

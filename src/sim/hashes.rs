@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::clients::{SimClient, Told};
+use super::clients::{ClientResult, SimClient};
 use super::history::{Deed, Outcome, SimKey};
 use crate::base::id::Db;
 use crate::resp::Reply;
@@ -20,13 +20,13 @@ impl SimClient {
         match self.rng.below(16) {
             0..=6 => {
                 let began = self.history.lock().moment();
-                let told = self.ask(Db(0), &[b"HSET", &key, &field, b"1"]).await;
-                if told.reply == Reply::Int(0) {
+                let received = self.ask(Db(0), &[b"HSET", &key, &field, b"1"]).await;
+                if received.reply == Reply::Int(0) {
                     let what =
                         format!("{}: HSET found its new field {field:?}", key.escape_ascii());
                     self.world.oracle.lock().violate(what);
                 }
-                self.note(&key, began, Deed::Join(field), &told);
+                self.note(&key, began, Deed::Join(field), &received);
             }
             7..=8 => {
                 let began = self.history.lock().moment();
@@ -41,11 +41,11 @@ impl SimClient {
                     &field,
                     b"1",
                 ];
-                let told = self.ask(Db(0), &set).await;
-                self.note(&key, began, Deed::Join(field.clone()), &told);
+                let received = self.ask(Db(0), &set).await;
+                self.note(&key, began, Deed::Join(field.clone()), &received);
                 // Its end is as good as a removal.
                 let later = self.history.lock().moment();
-                self.note(&key, later, Deed::Leave([field].into()), &told);
+                self.note(&key, later, Deed::Leave([field].into()), &received);
             }
             9..=12 => self.remove_field(key, ms).await,
             13 => {
@@ -86,17 +86,25 @@ impl SimClient {
     /// Has all of a hash end, and waits for that: whatever is written until then ends with it.
     async fn end_hash(&mut self, key: SimKey, ms: u64) {
         let began = self.history.lock().moment();
-        let told = self
+        let received = self
             .ask(Db(0), &[b"PEXPIRE", &key, ms.to_string().as_bytes()])
             .await;
         sleep(Duration::from_millis(ms + 1)).await;
         // Where clocks differ nobody can say when it was over.
-        let unsure = told.outcome == Outcome::Done && self.world.config.faults.skew_ms > 0;
+        let unsure = received.outcome == Outcome::Done && self.world.config.faults.skew_ms > 0;
         let outcome = if unsure {
             Outcome::Unknown
         } else {
-            told.outcome
+            received.outcome
         };
-        self.note(&key, began, Deed::Delete, &Told { outcome, ..told });
+        self.note(
+            &key,
+            began,
+            Deed::Delete,
+            &ClientResult {
+                outcome,
+                ..received
+            },
+        );
     }
 }

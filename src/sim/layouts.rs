@@ -13,7 +13,7 @@ use super::world::{Crash, MachineRole, World};
 use crate::base::id::{Db, NodeId};
 use crate::base::rng::Rng;
 use crate::cluster::{Member, MemberState, Membership, Subject};
-use crate::node::{Node, Reception, Wish};
+use crate::node::{LayoutRequest, Node, Reception};
 
 /// What changes of layout a run has.
 #[derive(Debug, Clone, Default)]
@@ -71,7 +71,7 @@ impl World {
         };
         if sponsor.members.admit(self.member(at, 1), true).await == Ok(Reception::New) {
             self.set_part(at, MachineRole::Member);
-            self.tell(at, sponsor.membership());
+            self.seed_membership(at, sponsor.membership());
             self.start(at);
             self.count("join");
         }
@@ -84,7 +84,7 @@ impl World {
         };
         let is_new = at >= self.config.nodes
             && !self.has_served(at)
-            && (!node.is_ready() || node.sees_nobody());
+            && (!node.is_ready() || node.is_isolated());
         let serves = node.members.why_dismissed().is_none() && !is_new;
         if serves {
             self.note_serving(at);
@@ -173,11 +173,11 @@ impl World {
         for (node, _) in (0..self.len()).filter_map(|at| self.node(at)) {
             let is_drained = |members: &Membership| {
                 members
-                    .wished_place(node.me)
+                    .staged_place(node.me)
                     .is_some_and(|place| place.weight == 0)
             };
             let weight = (self.plant() == Some(Plant::JoinKeepsWeight)).then_some(0);
-            let join = Wish::Join {
+            let join = LayoutRequest::Join {
                 node: node.me,
                 weight,
                 zone: None,
@@ -246,9 +246,11 @@ impl World {
                 .filter_map(|at| self.node(at))
                 .map(|(node, _)| node);
             // It may still look alive: the next time.
-            let _ = nodes
-                .filter(there)
-                .find(|node| node.layout.wish(&Wish::Remove(self.id(gone)), true).is_ok());
+            let _ = nodes.filter(there).find(|node| {
+                node.layout
+                    .stage_edit(&LayoutRequest::Remove(self.id(gone)), true)
+                    .is_ok()
+            });
         }
     }
 
@@ -260,7 +262,7 @@ impl World {
             .collect();
         let owns = |members: &Membership, id| {
             members
-                .wished_place(id)
+                .staged_place(id)
                 .is_none_or(|place| place.weight > 0)
         };
         let stays = |members: &Membership, member: &Member| {
@@ -316,16 +318,19 @@ impl Source {
             let second = self.world.config.operators.second.clone();
             if !second.is_empty() && self.rng.chance(0.4) {
                 let replicas = self.rng.pick(&second).copied();
-                self.tell("other N of a database", &Wish::ReplicasOf(Db(1), replicas));
+                self.submit(
+                    "other N of a database",
+                    &LayoutRequest::ReplicasOf(Db(1), replicas),
+                );
                 continue;
             }
             match what {
                 0..=3 if !spares.is_empty() => self.world.join(spares[0]).await,
-                4 | 5 if may_shrink => self.tell("leave", &Wish::Leave(id)),
+                4 | 5 if may_shrink => self.submit("leave", &LayoutRequest::Leave(id)),
                 6 if may_break => self.lose(one).await,
                 7 => other
                     .into_iter()
-                    .for_each(|n| self.tell("other N", &Wish::Replicas(n))),
+                    .for_each(|n| self.submit("other N", &LayoutRequest::Replicas(n))),
                 8 if may_break => self.forsake(one),
                 _ => self.weigh(id, weight.max(1)),
             }
@@ -337,16 +342,19 @@ impl Source {
         let second = self.world.config.operators.second.clone();
         if db == Db(1) && !second.is_empty() {
             let replicas = self.rng.pick(&second).copied();
-            self.tell("other N of a database", &Wish::ReplicasOf(db, replicas));
+            self.submit(
+                "other N of a database",
+                &LayoutRequest::ReplicasOf(db, replicas),
+            );
         } else if self.world.staying().len() > self.world.config.most_owners() {
             self.weigh(self.world.id(owner), 0);
         }
     }
 
     pub(super) fn weigh(&mut self, node: NodeId, weight: u32) {
-        self.tell(
+        self.submit(
             "other weight",
-            &Wish::Join {
+            &LayoutRequest::Join {
                 node,
                 weight: Some(weight),
                 zone: None,
@@ -355,14 +363,14 @@ impl Source {
     }
 
     /// Tells some node; if it can, it begins.
-    fn tell(&mut self, kind: &'static str, wish: &Wish) {
+    fn submit(&mut self, kind: &'static str, edit: &LayoutRequest) {
         let at = self.node();
-        let told = self.world.node(at).is_some_and(|(node, _)| {
-            let told = node.layout.wish(wish, true).is_ok();
+        let received = self.world.node(at).is_some_and(|(node, _)| {
+            let received = node.layout.stage_edit(edit, true).is_ok();
             // What stayed staged since another change was on its way is committed some other time.
-            told || node.layout.commit(&[]).is_ok()
+            received || node.layout.commit(&[]).is_ok()
         });
-        if told {
+        if received {
             self.world.count(kind);
         }
     }
@@ -376,9 +384,9 @@ impl Source {
             .filter(|other| *other != at)
             .count();
         if others >= self.world.config.most_owners() && self.world.forgets(at) {
-            self.tell(
+            self.submit(
                 "removal of one that is silent",
-                &Wish::Remove(self.world.id(at)),
+                &LayoutRequest::Remove(self.world.id(at)),
             );
             if self.world.is_removed(at) {
                 self.world.forsaken.lock().insert(at);
@@ -395,7 +403,7 @@ impl Source {
         self.world.set_part(at, MachineRole::Gone);
         for _ in 0..20 {
             self.pause(100, 500).await;
-            self.tell("removal", &Wish::Remove(self.world.id(at)));
+            self.submit("removal", &LayoutRequest::Remove(self.world.id(at)));
         }
     }
 }

@@ -9,17 +9,17 @@ use crate::causality::Text;
 use crate::causality::text::{LargeText, Patch};
 use crate::model::Delta;
 use crate::node::Node;
-use crate::peer::Request;
-use crate::replication::transfer::Versions;
+use crate::peer::{DeltaRequest, LargeRequest, Request};
+use crate::replication::large::Versions;
 
 /// Shows the oracle the delta of a request that leaves a node, if it has one.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
     let transfers = &node.coordinator.transfers;
-    if let Request::Changes(batch) = request {
+    if let Request::Delta(DeltaRequest::Changes(batch)) = request {
         let show = |change| show_delta(oracle, at_ms, node, &change);
         return batch.changes().for_each(show);
     }
-    if let Request::Lent { loan, .. } = request
+    if let Request::Large(LargeRequest::Lent { loan, .. }) = request
         && let Some(Ok(lent)) = transfers.lent(*loan).map(Request::read)
     {
         return show_delta(oracle, at_ms, node, &lent);
@@ -46,7 +46,10 @@ pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, reques
     for (.., text) in delta.texts() {
         let Ok(()) = text.replace_pieces(&mut fetch);
     }
-    let is_repair = matches!(request, Request::Apply { term: None, .. });
+    let is_repair = matches!(
+        request,
+        Request::Delta(DeltaRequest::Apply { term: None, .. })
+    );
     let actor = node.replica().actor();
     oracle.lock().sees_delta(at_ms, actor, &delta, is_repair);
 }

@@ -299,7 +299,7 @@ impl Source {
                 self.world.break_disk(at);
             }
             self.pause(50, 2_000).await;
-            self.world.mend_disk(at);
+            self.world.repair_disk(at);
         }
     }
 

@@ -27,7 +27,7 @@ use crate::cluster::FEATURES;
 use crate::env::{CallError, Env};
 use crate::node::Node;
 use crate::peer::frame::{put_frame, take_frame};
-use crate::peer::{Request, Response};
+use crate::peer::{CommandRequest, LargeRequest, Request, Response};
 
 /// Room for most frames: growing each from nothing is a noticeable part of a run.
 const USUAL_FRAME_BYTES: usize = 512;
@@ -44,7 +44,7 @@ pub enum Cut {
 }
 
 /// A node and which of its lives.
-pub type NodeLife = (NodeId, u64);
+pub type NodeIncarnation = (NodeId, u64);
 
 /// An answer, as its caller gets it.
 type Answered = Result<Response, CallError>;
@@ -69,7 +69,7 @@ pub struct Net {
     plant: Option<Plant>,
     began: Instant,
     state: Mutex<State>,
-    rung: Notify,
+    wakeup: Notify,
     /// Bytes of all frames that were delivered.
     delivered: AtomicU64,
 }
@@ -82,7 +82,7 @@ struct State {
     calls: BTreeMap<u64, Call>,
     last_call: u64,
     /// The links that were made, from the dialling node to the dialled one.
-    linked: BTreeSet<(NodeLife, NodeLife)>,
+    linked: BTreeSet<(NodeIncarnation, NodeIncarnation)>,
     /// By time, then in the order in which they were sent.
     events: BTreeMap<(Instant, u64), Event>,
     last_event: u64,
@@ -93,7 +93,7 @@ struct State {
 struct Host {
     /// Where it listens for peers.
     address: Option<String>,
-    life: u64,
+    incarnation: u64,
     up: Option<(Arc<Node>, Arc<SimEnv>)>,
     /// While it is paused: what waits for it.
     paused: Option<Vec<Event>>,
@@ -109,8 +109,8 @@ struct Link {
 }
 
 struct Call {
-    from: NodeLife,
-    to: NodeLife,
+    from: NodeIncarnation,
+    to: NodeIncarnation,
     /// What is asked; only where a bug is planted that wants to know.
     asked: Option<Request>,
     answer: oneshot::Sender<Answered>,
@@ -119,14 +119,14 @@ struct Call {
 enum Event {
     Request {
         call: u64,
-        from: NodeLife,
-        to: NodeLife,
+        from: NodeIncarnation,
+        to: NodeIncarnation,
         wire: BytesMut,
     },
     Response {
         call: u64,
-        from: NodeLife,
-        to: NodeLife,
+        from: NodeIncarnation,
+        to: NodeIncarnation,
         wire: BytesMut,
     },
     Failure {
@@ -161,7 +161,7 @@ impl Net {
             plant,
             began: Instant::now(),
             state: Mutex::new(state),
-            rung: Notify::new(),
+            wakeup: Notify::new(),
             delivered: AtomicU64::new(0),
         })
     }
@@ -187,19 +187,19 @@ impl Net {
                 .map(|((at, _), _)| *at);
             match next {
                 Some(at) if at <= Instant::now() => self.deliver_next(),
-                Some(at) => drop(timeout_at(at, self.rung.notified()).await),
-                None => self.rung.notified().await,
+                Some(at) => drop(timeout_at(at, self.wakeup.notified()).await),
+                None => self.wakeup.notified().await,
             }
         }
     }
 
     /// A node begins life number `life`.
-    pub fn up(&self, (id, life): NodeLife, node: Arc<Node>, env: Arc<SimEnv>) {
+    pub fn up(&self, (id, incarnation): NodeIncarnation, node: Arc<Node>, env: Arc<SimEnv>) {
         let address = node.member().map(|member| member.peer_addr());
         let mut state = self.state.lock();
         let host = state.hosts.entry(id).or_default();
         host.address = address;
-        (host.life, host.up) = (life, Some((node, env)));
+        (host.incarnation, host.up) = (incarnation, Some((node, env)));
     }
 
     /// The node that listens at `address`, if `from` can connect to it.
@@ -234,7 +234,7 @@ impl Net {
             .collect();
         asked.into_iter().for_each(|call| state.fail(call, 1, 20));
         drop(state);
-        self.rung.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Changes the weather.
@@ -268,7 +268,7 @@ impl Net {
             state.push(at, event);
         }
         drop(state);
-        self.rung.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Heals all cuts.
@@ -299,7 +299,7 @@ impl Net {
             .collect();
         broken.into_iter().for_each(|call| state.fail(call, 1, 5));
         drop(state);
-        self.rung.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Holds all that comes to and leaves a node, or lets go of it.
@@ -318,13 +318,13 @@ impl Net {
             state.push(Instant::now(), event);
         }
         drop(state);
-        self.rung.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Sends a request: see [`Env::call`].
     pub fn call(
         &self,
-        from: NodeLife,
+        from: NodeIncarnation,
         to: NodeId,
         request: &Request,
     ) -> BoxFuture<'static, Answered> {
@@ -338,7 +338,7 @@ impl Net {
             return ready(Err(CallError::NotSent)).boxed();
         };
         let mut state = self.state.lock();
-        let Some(to_life) = state.both_up(from, to) else {
+        let Some(to_incarnation) = state.both_up(from, to) else {
             return ready(Err(CallError::NotSent)).boxed();
         };
         let sender = state.hosts.get(&from.0).and_then(|host| host.up.as_ref());
@@ -346,7 +346,7 @@ impl Net {
             show_delta(&self.oracle, self.now_ms(), node, request);
         }
         let (answer, answered) = oneshot::channel();
-        let to = (to, to_life);
+        let to = (to, to_incarnation);
         let asked = self.plant.map(|_| request.clone());
         let call = state.open(Call {
             from,
@@ -380,7 +380,7 @@ impl Net {
             state.fail(call, 40, 80);
         }
         drop(state);
-        self.rung.notify_one();
+        self.wakeup.notify_one();
         async move { answered.await.unwrap_or(Err(CallError::NoAnswer)) }.boxed()
     }
 
@@ -415,8 +415,8 @@ impl Net {
     fn deliver_request(
         self: &Arc<Self>,
         call: u64,
-        from: NodeLife,
-        to: NodeLife,
+        from: NodeIncarnation,
+        to: NodeIncarnation,
         mut wire: BytesMut,
     ) {
         self.trace("request", from, to, &wire);
@@ -458,7 +458,7 @@ impl Net {
 
     /// Makes a link before its first message, by which the sender learns the layouts that the
     /// receiver knows. False if they were news: the message was then meant for other owners.
-    fn link(&self, from: NodeLife, to: NodeLife, node: &Arc<Node>) -> bool {
+    fn link(&self, from: NodeIncarnation, to: NodeIncarnation, node: &Arc<Node>) -> bool {
         if !self.state.lock().linked.insert((from, to)) {
             return true;
         }
@@ -473,7 +473,7 @@ impl Net {
         asker.membership().layouts == before
     }
 
-    fn respond(&self, call: u64, from: NodeLife, to: NodeLife, response: Response) {
+    fn respond(&self, call: u64, from: NodeIncarnation, to: NodeIncarnation, response: Response) {
         let mut wire = BytesMut::with_capacity(USUAL_FRAME_BYTES);
         put_frame(&mut wire, call, |out| response.put(out));
         self.state.lock().send(
@@ -485,10 +485,16 @@ impl Net {
             },
             false,
         );
-        self.rung.notify_one();
+        self.wakeup.notify_one();
     }
 
-    fn deliver_response(&self, call: u64, from: NodeLife, to: NodeLife, mut wire: BytesMut) {
+    fn deliver_response(
+        &self,
+        call: u64,
+        from: NodeIncarnation,
+        to: NodeIncarnation,
+        mut wire: BytesMut,
+    ) {
         self.trace("response", from, to, &wire);
         let Some((node, _)) = self.alive(to) else {
             return;
@@ -521,7 +527,13 @@ impl Net {
     }
 
     /// Lets a response count for other calls of the same node as well, if that is the bug.
-    fn answer_others(&self, plant: Plant, asker: NodeLife, asked: &Request, response: &Response) {
+    fn answer_others(
+        &self,
+        plant: Plant,
+        asker: NodeIncarnation,
+        asked: &Request,
+        response: &Response,
+    ) {
         let state = self.state.lock();
         let other = |call: &Call| {
             call.from == asker
@@ -559,16 +571,16 @@ impl Net {
     /// Whether a request is delivered twice.
     fn repeats(&self, state: &mut State, request: &Request) -> bool {
         let chance = match request {
-            Request::Execute { .. } | Request::Clear { .. }
+            Request::Command(CommandRequest::Execute { .. } | CommandRequest::Clear { .. })
                 if self.plant == Some(Plant::ForwardedTwice) =>
             {
                 0.05
             }
-            Request::Execute { .. }
-            | Request::Lent { keys: None, .. }
-            | Request::Clear { .. }
-            | Request::Await(_)
-            | Request::Leave(_) => 0.0,
+            Request::Command(CommandRequest::Execute { .. })
+            | Request::Large(LargeRequest::Lent { keys: None, .. })
+            | Request::Command(
+                CommandRequest::Clear { .. } | CommandRequest::Await(_) | CommandRequest::Leave(_),
+            ) => 0.0,
             Request::Step(step)
                 if matches!(
                     **step,
@@ -583,12 +595,12 @@ impl Net {
         state.rng.chance(chance)
     }
 
-    fn alive(&self, (id, life): NodeLife) -> Option<(Arc<Node>, Arc<SimEnv>)> {
+    fn alive(&self, (id, incarnation): NodeIncarnation) -> Option<(Arc<Node>, Arc<SimEnv>)> {
         let state = self.state.lock();
         state
             .hosts
             .get(&id)
-            .filter(|host| host.life == life)
+            .filter(|host| host.incarnation == incarnation)
             .and_then(|host| host.up.clone())
     }
 
@@ -597,7 +609,7 @@ impl Net {
         self.state.lock().rng.below(bound)
     }
 
-    fn trace(&self, what: &str, from: NodeLife, to: NodeLife, wire: &[u8]) {
+    fn trace(&self, what: &str, from: NodeIncarnation, to: NodeIncarnation, wire: &[u8]) {
         self.delivered
             .fetch_add(wire.len() as u64, Ordering::Relaxed);
         let ends = [from.0.0.to_be_bytes(), to.0.0.to_be_bytes()];
@@ -608,15 +620,15 @@ impl Net {
 
 impl State {
     /// The life of `to`, if both ends are up.
-    fn both_up(&self, from: NodeLife, to: NodeId) -> Option<u64> {
+    fn both_up(&self, from: NodeIncarnation, to: NodeId) -> Option<u64> {
         let from_up = self
             .hosts
             .get(&from.0)
-            .is_some_and(|host| host.up.is_some() && host.life == from.1);
+            .is_some_and(|host| host.up.is_some() && host.incarnation == from.1);
         self.hosts
             .get(&to)
             .filter(|host| from_up && host.up.is_some())
-            .map(|host| host.life)
+            .map(|host| host.incarnation)
     }
 
     fn open(&mut self, call: Call) -> u64 {

@@ -63,16 +63,19 @@ pub async fn fill(world: &Arc<World>, history: &Arc<Mutex<History>>) -> Result<(
                 .collect();
             for tried in 0.. {
                 let began = history.lock().moment();
-                let told = client.ask(Db(0), &words).await;
-                members
-                    .iter()
-                    .for_each(|member| client.note(&key, began, Deed::Join(member.clone()), &told));
-                if !told.reply.is_error() {
+                let received = client.ask(Db(0), &words).await;
+                members.iter().for_each(|member| {
+                    client.note(&key, began, Deed::Join(member.clone()), &received)
+                });
+                if !received.reply.is_error() {
                     break;
                 }
                 // Nodes may still be hearing of each other.
                 if tried == TRIES {
-                    return Err(format!("nothing has gone wrong yet, and {:?}", told.reply));
+                    return Err(format!(
+                        "nothing has gone wrong yet, and {:?}",
+                        received.reply
+                    ));
                 }
             }
         }

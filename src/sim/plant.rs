@@ -20,7 +20,10 @@ use crate::env::CallError;
 use crate::model::score::to_value;
 use crate::model::{Delta, RowKey};
 use crate::node::{Node, NodeOptions};
-use crate::peer::{Acknowledgement, Request, Response};
+use crate::peer::{
+    Acknowledgement, ClusterRequest, CommandRequest, DeltaRequest, FetchRequest, Request, Response,
+    SyncRequest, TermRequest,
+};
 use crate::replica::{LAST_KEY, RangeFindings};
 use crate::storage::{Batch, Space, SyncPolicy};
 
@@ -178,7 +181,9 @@ impl Plant {
         match (self, request) {
             (
                 Plant::SupersededForgotten,
-                Request::Apply { delta, .. } | Request::Keep { delta, .. },
+                Request::Delta(
+                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+                ),
             ) => {
                 delta
                     .rows
@@ -187,17 +192,28 @@ impl Plant {
             }
             (
                 Plant::ScoresToldAsValues,
-                Request::Apply { delta, .. } | Request::Keep { delta, .. },
+                Request::Delta(
+                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+                ),
             ) => {
                 delta
                     .rows
                     .iter_mut()
                     .flat_map(|(_, change)| &mut change.new)
-                    .for_each(tell_as_value);
+                    .for_each(send_as_value);
             }
-            (Plant::PatchOverNothing, Request::Apply { delta, .. }) => forget_bases(delta),
-            (Plant::PartsMisplaced, Request::Read(_, range)) => *range = 0..range.len(),
-            (Plant::EndsUntold, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
+            (Plant::PatchOverNothing, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
+                forget_bases(delta)
+            }
+            (Plant::PartsMisplaced, Request::Fetch(FetchRequest::Read(_, range))) => {
+                *range = 0..range.len()
+            }
+            (
+                Plant::EndsUntold,
+                Request::Delta(
+                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+                ),
+            ) => {
                 let fields = delta
                     .rows
                     .iter_mut()
@@ -206,13 +222,13 @@ impl Plant {
                     .flat_map(|(_, change)| &mut change.new)
                     .for_each(forget_end);
             }
-            (Plant::HeldInWordOnly, Request::Members(members)) => {
+            (Plant::HeldInWordOnly, Request::Cluster(ClusterRequest::Members(members))) => {
                 let left = members.left();
-                for id in members.taking_part().lives.into_keys() {
+                for id in members.taking_part().incarnations.into_keys() {
                     members.hold(id, &left);
                 }
             }
-            (Plant::OrderAloneUnpulled, Request::Members(members)) => {
+            (Plant::OrderAloneUnpulled, Request::Cluster(ClusterRequest::Members(members))) => {
                 let (settled, latest) = (members.settled(), members.latest());
                 let same = |at: &Partition| {
                     let stays = |owner| latest.owners(*at).contains(owner);
@@ -220,41 +236,46 @@ impl Plant {
                         && settled.owners(*at).iter().all(stays)
                 };
                 let left: Vec<Partition> = members.left().into_iter().filter(same).collect();
-                for id in members.taking_part().lives.into_keys() {
+                for id in members.taking_part().incarnations.into_keys() {
                     members.hold(id, &left);
                 }
             }
-            (Plant::LayoutUnheard, Request::Members(members)) => {
-                for id in members.taking_part().lives.into_keys() {
+            (Plant::LayoutUnheard, Request::Cluster(ClusterRequest::Members(members))) => {
+                for id in members.taking_part().incarnations.into_keys() {
                     members.advance(id, true);
                 }
             }
             (
                 Plant::CommandsWithoutEnd,
-                Request::Execute { until_ms, .. } | Request::Clear { until_ms, .. },
+                Request::Command(
+                    CommandRequest::Execute { until_ms, .. }
+                    | CommandRequest::Clear { until_ms, .. },
+                ),
             ) => {
                 *until_ms = None;
             }
-            (Plant::TwoCoordinators, Request::Apply { exact, .. }) => *exact = false,
+            (Plant::TwoCoordinators, Request::Delta(DeltaRequest::Apply { exact, .. })) => {
+                *exact = false
+            }
             (
                 Plant::OwnEyesOnly | Plant::TwoCoordinators,
-                Request::Ping {
+                Request::Cluster(ClusterRequest::Ping {
                     outlook: Some(outlook),
                     ..
-                },
+                }),
             ) => miss_everybody(outlook),
-            (Plant::KeyRangesSkipped, Request::Compare { key_ranges, .. }) => {
+            (Plant::KeyRangesSkipped, Request::Sync(SyncRequest::Compare { key_ranges, .. })) => {
                 drop(key_ranges.pop())
             }
             (
                 Plant::ClearReachesTooFar,
-                Request::Apply {
+                Request::Delta(DeltaRequest::Apply {
                     delta:
                         Delta {
                             clear: Some(clear), ..
                         },
                     ..
-                },
+                }),
             ) => {
                 let actors: Vec<_> = clear.iter().map(|(actor, _)| actor).collect();
                 actors
@@ -268,40 +289,50 @@ impl Plant {
     /// What `node` answers in place of what it would. `chance` is a number below 100.
     pub fn answer(self, node: &Arc<Node>, request: &Request, chance: u64) -> Option<Response> {
         match (self, request) {
-            (Plant::AcknowledgedUnapplied, Request::Apply { .. } | Request::Keep { .. })
+            (
+                Plant::AcknowledgedUnapplied,
+                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
+            ) if chance < 25 => Some(Response::Done),
+            (
+                Plant::ClearUnheard,
+                Request::Delta(
+                    DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. },
+                ),
+            ) => delta.clear.is_some().then_some(Response::Done),
+            (Plant::BatchUnapplied, Request::Delta(DeltaRequest::Changes(batch)))
                 if chance < 25 =>
             {
-                Some(Response::Done)
-            }
-            (Plant::ClearUnheard, Request::Apply { delta, .. } | Request::Keep { delta, .. }) => {
-                delta.clear.is_some().then_some(Response::Done)
-            }
-            (Plant::BatchUnapplied, Request::Changes(batch)) if chance < 25 => {
                 let count = batch.changes().count() as u32;
                 let exceptions = Vec::new();
                 Some(Response::UpTo(Acknowledgement { count, exceptions }))
             }
-            (Plant::PulledInWordOnly, Request::Pull(_)) => Some(Response::Done),
-            (Plant::ClaimsGrantedBlindly, Request::Claim(claims)) => {
+            (Plant::PulledInWordOnly, Request::Sync(SyncRequest::Pull(_))) => Some(Response::Done),
+            (Plant::ClaimsGrantedBlindly, Request::Term(TermRequest::Claim(claims))) => {
                 Some(Response::Terms(claims.clone()))
             }
-            (Plant::RowsUnasked, Request::Row { .. }) => Some(Response::Row(RowAnswer::default())),
-            (Plant::AmnesiaIgnored, Request::Row { region, row, dots }) => node
+            (Plant::RowsUnasked, Request::Sync(SyncRequest::Row { .. })) => {
+                Some(Response::Row(RowAnswer::default()))
+            }
+            (Plant::AmnesiaIgnored, Request::Sync(SyncRequest::Row { region, row, dots })) => node
                 .replica()
                 .answer(*region, row, dots)
                 .ok()
                 .map(Response::Row),
-            (Plant::WaitBelievesAll, Request::Has { .. }) => Some(Response::Done),
-            (Plant::NewOwnersUntold, Request::Apply { delta, .. }) => {
+            (Plant::WaitBelievesAll, Request::Delta(DeltaRequest::Has { .. })) => {
+                Some(Response::Done)
+            }
+            (Plant::NewOwnersUntold, Request::Delta(DeltaRequest::Apply { delta, .. })) => {
                 let view = node.coordinator.view.load();
                 let at = delta.region;
                 (view.holds(at) && !view.owns_region(at)).then_some(Response::Done)
             }
-            (Plant::FormerOwnersForget, Request::Members(_)) => {
+            (Plant::FormerOwnersForget, Request::Cluster(ClusterRequest::Members(_))) => {
                 forget_what_moves(node);
                 None
             }
-            (Plant::LayoutUnheard, Request::Members(theirs)) if chance < 90 => {
+            (Plant::LayoutUnheard, Request::Cluster(ClusterRequest::Members(theirs)))
+                if chance < 90 =>
+            {
                 node.members.learn(&Membership {
                     layouts: node.membership().layouts,
                     ..theirs.clone()
@@ -315,13 +346,13 @@ impl Plant {
     /// The peer that `node` takes a request of `from` to come from.
     pub fn asker(self, node: &Arc<Node>, from: NodeId) -> NodeId {
         let members = node.membership();
-        let is_heard =
+        let is_reached =
             self != Plant::RemovedHeard || members.present().any(|member| member.id == from);
         let other = members
             .present()
             .map(|member| member.id)
             .find(|id| *id != node.me);
-        if is_heard {
+        if is_reached {
             from
         } else {
             other.unwrap_or(from)
@@ -339,14 +370,14 @@ impl Plant {
         match (self, asked, response) {
             (
                 Plant::RefusalIsConsent,
-                Request::Apply { .. } | Request::Keep { .. },
+                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
                 it @ Response::Refused(_),
             )
             | (Plant::DeposedUnheard, _, it @ Response::Deposed(_))
             | (Plant::ConflictUnheard, _, it @ Response::Conflict)
             | (
                 Plant::AmnesiaIgnored,
-                Request::Apply { .. } | Request::Keep { .. },
+                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
                 it @ Response::NonVoting,
             ) => {
                 *it = Response::Done;
@@ -361,20 +392,32 @@ impl Plant {
             (Plant::SyncIgnoresDeletions, _, Response::Snapshot(snapshot)) => {
                 snapshot.clock = Clock::new()
             }
-            (Plant::ClockBeforeRows, Request::Snapshot(region), Response::Snapshot(snapshot)) => {
+            (
+                Plant::ClockBeforeRows,
+                Request::Sync(SyncRequest::Snapshot(region)),
+                Response::Snapshot(snapshot),
+            ) => {
                 let own = asker.replica().incarnation(*region);
                 // If it fails the bug has no effect, this once.
                 let _ = asker
                     .replica()
                     .join(*region, snapshot, own, snapshot.incarnation);
             }
-            (Plant::ClockAfterTrees, Request::Snapshot(region), Response::Snapshot(snapshot)) => {
+            (
+                Plant::ClockAfterTrees,
+                Request::Sync(SyncRequest::Snapshot(region)),
+                Response::Snapshot(snapshot),
+            ) => {
                 if let Some(Ok((later, _))) = answerer.map(|node| node.replica().snapshot(*region))
                 {
                     snapshot.clock = later.clock;
                 }
             }
-            (Plant::TreesAlwaysEqual, Request::Snapshot(region), Response::Snapshot(snapshot)) => {
+            (
+                Plant::TreesAlwaysEqual,
+                Request::Sync(SyncRequest::Snapshot(region)),
+                Response::Snapshot(snapshot),
+            ) => {
                 snapshot.branches = asker.replica().branches(*region);
             }
             (Plant::FewerOwnersUncompared, _, Response::Roots { regions, .. }) => {
@@ -383,9 +426,11 @@ impl Plant {
                     view.ring.owner_count(*at) == view.ring.owners(at.partition).len()
                 });
             }
-            (Plant::ProxyUnanswered, Request::Row { region, .. }, Response::Row(answer))
-                if asker.coordinator.view.load().is_proxy(*region) =>
-            {
+            (
+                Plant::ProxyUnanswered,
+                Request::Sync(SyncRequest::Row { region, .. }),
+                Response::Row(answer),
+            ) if asker.coordinator.view.load().is_proxy(*region) => {
                 *answer = RowAnswer::default();
             }
             (Plant::RepairByTime, _, Response::Row(answer)) => keep_latest(answer),
@@ -421,12 +466,14 @@ impl Plant {
     /// The result that a caller gets for an unanswered request.
     pub fn silence(self, asked: &Request) -> Result<Response, CallError> {
         match (self, asked) {
-            (Plant::SilenceIsConsent, Request::Apply { .. } | Request::Keep { .. }) => {
-                Ok(Response::Done)
-            }
-            (Plant::RetriedBlindly, Request::Execute { .. } | Request::Clear { .. }) => {
-                Err(CallError::NotSent)
-            }
+            (
+                Plant::SilenceIsConsent,
+                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. }),
+            ) => Ok(Response::Done),
+            (
+                Plant::RetriedBlindly,
+                Request::Command(CommandRequest::Execute { .. } | CommandRequest::Clear { .. }),
+            ) => Err(CallError::NotSent),
             _ => Err(CallError::NoAnswer),
         }
     }
@@ -434,7 +481,10 @@ impl Plant {
     /// Whether an answer is not waited for.
     pub fn is_impatient(self, request: &Request) -> bool {
         self == Plant::SilenceIsConsent
-            && matches!(request, Request::Apply { .. } | Request::Keep { .. })
+            && matches!(
+                request,
+                Request::Delta(DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. })
+            )
     }
 
     /// Whether runs of `config` can expose this bug.
@@ -567,8 +617,8 @@ impl Plant {
         match (self, one, other) {
             (
                 Plant::CountedTwice,
-                Request::Apply { delta: one, .. },
-                Request::Apply { delta: other, .. },
+                Request::Delta(DeltaRequest::Apply { delta: one, .. }),
+                Request::Delta(DeltaRequest::Apply { delta: other, .. }),
             ) => one == other,
             _ => false,
         }
@@ -675,7 +725,7 @@ fn forget_end(version: &mut Version) {
     }
 }
 
-fn tell_as_value(version: &mut Version) {
+fn send_as_value(version: &mut Version) {
     if let Payload::Share(CounterShare {
         reached: Some(reached),
         ..

@@ -291,11 +291,11 @@ async fn calm(world: &Arc<World>) -> Result<(), String> {
             quorum,
             wrote: None,
         };
-        let told = ask_as(world, at, asking, &[b"SET", key.as_bytes(), b"1"]).await;
-        if told.outcome != Outcome::Done {
+        let received = ask_as(world, at, asking, &[b"SET", key.as_bytes(), b"1"]).await;
+        if received.outcome != Outcome::Done {
             return Err(format!(
                 "node {at} does not serve although all is calm: {:?}",
-                told.reply
+                received.reply
             ));
         }
     }
@@ -339,11 +339,11 @@ fn checks(world: &World, history: &History) -> Vec<String> {
     let mut violations = Vec::new();
     for (key, ops) in history.keys() {
         if let Err(why) = check_key(world, history, key, ops) {
-            let told: Vec<String> = ops.iter().map(|op| format!("\n    {op:?}")).collect();
+            let received: Vec<String> = ops.iter().map(|op| format!("\n    {op:?}")).collect();
             violations.push(format!(
                 "{}: {why}{}",
                 String::from_utf8_lossy(key),
-                told.concat()
+                received.concat()
             ));
         }
     }

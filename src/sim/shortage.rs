@@ -123,11 +123,11 @@ impl SimClient {
         let mut words = vec![&b"SADD"[..], key];
         words.extend(members.iter().map(|member| &member[..]));
         let began = self.history.lock().moment();
-        let told = self.ask(Db(0), &words).await;
+        let received = self.ask(Db(0), &words).await;
         for member in members {
-            self.note(key, began, Deed::Join(member), &told);
+            self.note(key, began, Deed::Join(member), &received);
         }
-        told.reply
+        received.reply
     }
 
     /// Sets a value that is fetched in parts, where the run has such values.
@@ -136,9 +136,9 @@ impl SimClient {
         let length = self.world.config.text_sizes.message.min(STEP / 4);
         let value = Bytes::from([&self.value()[..], &vec![b'.'; length]].concat());
         let began = self.history.lock().moment();
-        let told = self.ask(Db(0), &[b"SET", &key, &value]).await;
-        self.note(&key, began, Deed::Set(value), &told);
-        told.reply
+        let received = self.ask(Db(0), &[b"SET", &key, &value]).await;
+        self.note(&key, began, Deed::Set(value), &received);
+        received.reply
     }
 
     async fn get_long(&mut self) -> Reply {

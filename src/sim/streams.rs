@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::clients::{SimClient, Told, ask};
+use super::clients::{ClientResult, SimClient, ask};
 use super::history::{Deed, History, Op, SimKey};
 use super::world::World;
 use crate::base::id::Db;
@@ -77,9 +77,9 @@ impl SimClient {
 
     async fn receive(&mut self, key: &SimKey, args: &[&[u8]]) {
         let began = self.history.lock().moment();
-        let told = self.ask(Db(0), args).await;
-        let entries = entries_of(&told.reply);
-        self.note(key, began, deliver(&entries), &told);
+        let received = self.ask(Db(0), args).await;
+        let entries = entries_of(&received.reply);
+        self.note(key, began, deliver(&entries), &received);
         self.received
             .entry(key.clone())
             .or_default()
@@ -144,7 +144,7 @@ pub async fn drain(world: &World, history: &Mutex<History>) {
         ];
         for args in [&read[..], &claim] {
             let began = history.lock().moment();
-            let Told {
+            let ClientResult {
                 outcome,
                 reply,
                 wrote,

@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::clients::{SimClient, Told};
+use super::clients::{ClientResult, SimClient};
 use super::history::{Deed, Outcome, SimKey};
 use crate::base::id::{Db, Region};
 use crate::causality::Dot;
@@ -203,13 +203,13 @@ impl SimClient {
             }
             7 => {
                 self.send(Db(0), &[b"SET", &key, &value, b"NX"], &key, |reply| {
-                    set_if_told(reply, &value)
+                    set_unless_declined(reply, &value)
                 })
                 .await
             }
             8 => {
                 self.send(Db(0), &[b"SET", &key, &value, b"XX"], &key, |reply| {
-                    set_if_told(reply, &value)
+                    set_unless_declined(reply, &value)
                 })
                 .await
             }
@@ -237,27 +237,27 @@ impl SimClient {
         let also = self.value();
         let began = self.history.lock().moment();
         // What is named twice is what was said last.
-        let told = self
+        let received = self
             .ask(Db(0), &[b"MSET", &key, &also, &other, &also, &key, &value])
             .await;
         // The dot is that of one of them, and nobody says which.
-        let told = Told {
+        let received = ClientResult {
             wrote: None,
-            ..told
+            ..received
         };
-        self.note(&key, began, Deed::Set(value), &told);
-        self.note(&other, began, Deed::Set(also), &told);
+        self.note(&key, began, Deed::Set(value), &received);
+        self.note(&other, began, Deed::Set(also), &received);
     }
 
     async fn read_many(&mut self, key: SimKey) {
         let other: SimKey = format!("s{}", self.world.config.keys).into();
         let began = self.history.lock().moment();
-        let told = self.ask(Db(0), &[b"MGET", &key, &other, &key]).await;
-        let Reply::Array(values) = &told.reply else {
+        let received = self.ask(Db(0), &[b"MGET", &key, &other, &key]).await;
+        let Reply::Array(values) = &received.reply else {
             return;
         };
         for (key, value) in [&key, &other, &key].into_iter().zip(values) {
-            self.note(key, began, Deed::Get(bulk(value)), &told);
+            self.note(key, began, Deed::Get(bulk(value)), &received);
         }
     }
 
@@ -284,11 +284,11 @@ impl SimClient {
             }
             _ => {
                 let began = self.history.lock().moment();
-                let told = self.ask(Db(0), &[b"GETSET", &key, &value]).await;
-                if told.outcome == Outcome::Done {
-                    self.note(&key, began, Deed::Get(bulk(&told.reply)), &told);
+                let received = self.ask(Db(0), &[b"GETSET", &key, &value]).await;
+                if received.outcome == Outcome::Done {
+                    self.note(&key, began, Deed::Get(bulk(&received.reply)), &received);
                 }
-                self.note(&key, began, Deed::Set(value), &told);
+                self.note(&key, began, Deed::Set(value), &received);
             }
         }
     }
@@ -299,10 +299,10 @@ impl SimClient {
         let Some(token) = self.locks.get(&key).cloned() else {
             let token = self.value();
             let began = self.history.lock().moment();
-            let told = self.ask(Db(0), &[b"SET", &key, &token, b"NX"]).await;
-            if told.reply != Reply::Nil && told.outcome != Outcome::NotDone {
+            let received = self.ask(Db(0), &[b"SET", &key, &token, b"NX"]).await;
+            if received.reply != Reply::Nil && received.outcome != Outcome::NotDone {
                 self.locks.insert(key.clone(), token.clone());
-                self.note(&key, began, Deed::Set(token), &told);
+                self.note(&key, began, Deed::Set(token), &received);
             }
             return;
         };
@@ -313,9 +313,9 @@ impl SimClient {
         // One of which it was not told whether it holds it may still come to hold it.
         if values.len() == 1 && values.contains(&token) {
             let began = self.history.lock().moment();
-            let told = self.ask(Db(0), &[b"DYNAMO.DEL", &key, &context]).await;
-            self.note(&key, began, Deed::Remove(values), &told);
-            if told.outcome == Outcome::Done {
+            let received = self.ask(Db(0), &[b"DYNAMO.DEL", &key, &context]).await;
+            self.note(&key, began, Deed::Remove(values), &received);
+            if received.outcome == Outcome::Done {
                 self.locks.remove(&key);
             }
         }
@@ -326,7 +326,7 @@ impl SimClient {
         let [one, other] = ["a", "b"].map(|which| SimKey::from(format!("m{}{which}", self.number)));
         let value = self.value();
         let began = self.history.lock().moment();
-        let (source, told, deed) = match self.rng.below(6) {
+        let (source, received, deed) = match self.rng.below(6) {
             0 => (
                 &one,
                 self.ask(Db(0), &[b"RENAME", &one, &other]).await,
@@ -338,12 +338,12 @@ impl SimClient {
                 Deed::Copy,
             ),
             2 => {
-                let told = self.ask(Db(0), &[b"GET", &other]).await;
+                let received = self.ask(Db(0), &[b"GET", &other]).await;
                 (
                     &other,
-                    Told {
+                    ClientResult {
                         wrote: None,
-                        ..told
+                        ..received
                     },
                     Deed::Get(None),
                 )
@@ -355,11 +355,11 @@ impl SimClient {
             ),
         };
         let deed = if let Deed::Get(_) = deed {
-            Deed::Get(bulk(&told.reply))
+            Deed::Get(bulk(&received.reply))
         } else {
             deed
         };
-        self.note(source, began, deed, &told);
+        self.note(source, began, deed, &received);
     }
 
     /// Commands on all keys; and WAIT, which must not say that more replicas have a write than do.
@@ -371,8 +371,10 @@ impl SimClient {
                 let Some((region, dot)) = self.wrote else {
                     return;
                 };
-                let (told, had) = self.wait_for(region, dot).await;
-                let Reply::Int(said) = told.reply else { return };
+                let (received, had) = self.wait_for(region, dot).await;
+                let Reply::Int(said) = received.reply else {
+                    return;
+                };
                 let most = had.len().saturating_sub(1) as i64;
                 if said > most && !self.world.config.forgets() {
                     let what = format!(
@@ -386,15 +388,15 @@ impl SimClient {
 
     /// Sends WAIT, and collects the nodes that had the write, or may have had it, at any moment
     /// meanwhile: a former owner may confirm the write and then forget it after handing it over.
-    async fn wait_for(&mut self, region: Region, dot: Dot) -> (Told, BTreeSet<usize>) {
+    async fn wait_for(&mut self, region: Region, dot: Dot) -> (ClientResult, BTreeSet<usize>) {
         let world = self.world.clone();
         let mut had = world.may_have(region, dot);
         let mut asked = pin!(self.ask(Db(0), &[b"WAIT", b"2", b"200"]));
         loop {
-            let told = timeout(MOMENT, &mut asked).await;
+            let received = timeout(MOMENT, &mut asked).await;
             had.extend(world.may_have(region, dot));
-            if let Ok(told) = told {
-                return (told, had);
+            if let Ok(received) = received {
+                return (received, had);
             }
         }
     }
@@ -497,15 +499,15 @@ impl SimClient {
 
     async fn flush(&mut self) {
         let began = self.history.lock().moment();
-        let told = self.ask(Db(1), &[b"FLUSHDB"]).await;
+        let received = self.ask(Db(1), &[b"FLUSHDB"]).await;
         for key in (0..self.world.config.keys).map(|at| format!("f{at}").into()) {
-            self.note(&key, began, Deed::Delete, &told);
+            self.note(&key, began, Deed::Delete, &received);
         }
     }
 }
 
 /// A conditional SET that was told that it did nothing has done nothing, in the end; one that was told nothing may have.
-fn set_if_told(reply: &Reply, value: &Bytes) -> Deed {
+fn set_unless_declined(reply: &Reply, value: &Bytes) -> Deed {
     match reply {
         Reply::Nil => Deed::Try(value.clone()),
         _ => Deed::Set(value.clone()),

@@ -93,12 +93,12 @@ struct Machine {
     running: Mutex<Running>,
     part: Mutex<MachineRole>,
     /// The members, as it was told when it joined.
-    told: Mutex<Option<Membership>>,
+    received: Mutex<Option<Membership>>,
 }
 
 #[derive(Default)]
 struct Running {
-    life: u64,
+    incarnation: u64,
     /// The last life in which it took clients.
     served: u64,
     up: Option<(Arc<Node>, Arc<SimEnv>)>,
@@ -130,7 +130,7 @@ impl World {
             } else {
                 MachineRole::Spare
             }),
-            told: Mutex::default(),
+            received: Mutex::default(),
         });
         let machines = machines.collect();
         let delivery = tokio::spawn(net.clone().run());
@@ -185,8 +185,8 @@ impl World {
     }
 
     /// Gives a machine the membership to use when it starts with an empty disk.
-    pub(super) fn tell(&self, at: usize, membership: Membership) {
-        *self.machines[at].told.lock() = Some(membership);
+    pub(super) fn seed_membership(&self, at: usize, membership: Membership) {
+        *self.machines[at].received.lock() = Some(membership);
     }
 
     /// Machines of members, up or down.
@@ -233,24 +233,24 @@ impl World {
         if running.up.is_some() || self.part(at) != MachineRole::Member {
             return;
         }
-        let Some(membership) = self.membership(at, running.life + 1) else {
+        let Some(membership) = self.membership(at, running.incarnation + 1) else {
             return self.set_part(at, MachineRole::Gone);
         };
-        running.life += 1;
+        running.incarnation += 1;
         tracing::trace!(
             "{} ms: node {at} starts life {}",
             self.net.now_ms(),
-            running.life
+            running.incarnation
         );
-        let life = (machine.id, running.life);
+        let incarnation = (machine.id, running.incarnation);
         let env = SimEnv::new(
-            life.0,
-            life.1,
+            incarnation.0,
+            incarnation.1,
             self.net.clone(),
             (machine.clock.clone(), self.pace(at)),
             self.fork(),
         );
-        let returning = running.life > 1 && self.plant != Some(Plant::WipeUnnoticed);
+        let returning = running.incarnation > 1 && self.plant != Some(Plant::WipeUnnoticed);
         let opened = self
             .open(machine, returning)
             .or_else(|why| self.replace_disk(machine, why));
@@ -273,7 +273,7 @@ impl World {
             env.clone(),
             replica,
             membership,
-            life.0,
+            incarnation.0,
             self.config.options.clone(),
         );
         let rules = Rules {
@@ -297,7 +297,7 @@ impl World {
         if self.config.faults.moves {
             Dialler::start(self, &node, &env);
         }
-        self.net.up(life, node.clone(), env);
+        self.net.up(incarnation, node.clone(), env);
         node.start();
     }
 
@@ -410,12 +410,12 @@ impl World {
     /// Whether a node has taken clients in its present life.
     pub(super) fn has_served(&self, at: usize) -> bool {
         let running = self.machines[at].running.lock();
-        running.served == running.life
+        running.served == running.incarnation
     }
 
     pub(super) fn note_serving(&self, at: usize) {
         let mut running = self.machines[at].running.lock();
-        running.served = running.life;
+        running.served = running.incarnation;
     }
 
     /// Which nodes have a dot, or may have it since they are down, or had it when they left.
@@ -468,7 +468,7 @@ impl World {
     }
 
     /// A disk that took no writes takes them again, and its node opens it anew.
-    pub fn mend_disk(&self, at: usize) {
+    pub fn repair_disk(&self, at: usize) {
         if self.machines[at].disk.is_broken() {
             self.crash(at, Crash::Kill);
             self.start(at);
@@ -499,7 +499,7 @@ impl World {
         for at in 0..self.len() {
             self.set_paused(at, false);
             self.set_slow_disk(at, false);
-            self.mend_disk(at);
+            self.repair_disk(at);
             if self.config.faults.skew_ms > 0 {
                 self.set_clock(at, 2 * self.config.faults.skew_ms as i64);
             }
@@ -590,7 +590,7 @@ impl World {
     }
 
     /// The members as a node knows them when it starts: from its disk, or else from others; none if it is no member.
-    fn membership(&self, own: usize, life: u64) -> Option<Membership> {
+    fn membership(&self, own: usize, incarnation: u64) -> Option<Membership> {
         let stored = |at: usize| {
             let raw = self.machines[at]
                 .disk
@@ -604,14 +604,14 @@ impl World {
             up.or_else(|| (0..self.len()).find_map(stored))
                 .filter(|others| !others.is_founding())
         };
-        let told = || self.machines[own].told.lock().clone();
+        let received = || self.machines[own].received.lock().clone();
         let known = if is_empty {
-            of_others().or_else(told)
+            of_others().or_else(received)
         } else {
-            stored(own).or_else(told)
+            stored(own).or_else(received)
         };
         let mut membership = known.unwrap_or_else(|| self.founders());
-        let described = self.member(own, life);
+        let described = self.member(own, incarnation);
         let member = membership
             .members
             .get_mut(&described.id)
@@ -634,16 +634,16 @@ impl World {
     }
 
     /// A machine's node, as it introduces itself.
-    pub(super) fn member(&self, at: usize, life: u64) -> Member {
+    pub(super) fn member(&self, at: usize, incarnation: u64) -> Member {
         Member {
             id: self.id(at),
-            incarnation: life,
+            incarnation: incarnation,
             name: format!("n{at}"),
             host: HOST.into(),
             port: 1,
             cluster_port: 0,
             tls_port: 0,
-            peer_port: self.net.addresses.lock().port(at, life),
+            peer_port: self.net.addresses.lock().port(at, incarnation),
             zone: if self.config.zones == 0 {
                 String::new()
             } else {

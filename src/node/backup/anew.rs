@@ -11,19 +11,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::frame::{Frame, Gathered};
-use super::{BackupError, BackupInventory, Backups, PEER_TIMEOUT, Site, read_frame};
+use super::{BackupError, BackupInventory, Backups, Site, read_frame};
 use crate::base::glob;
 use crate::base::id::{Db, NodeId, Region};
+use crate::base::timeouts;
 use crate::causality::Cell;
 use crate::commands::acl::UserRecord;
 use crate::commands::core::operator::{Restore, Return};
 use crate::env::CallError;
 use crate::model::RowKey;
-use crate::peer::{Request, Response};
+use crate::peer::{FetchRequest, Response};
 use crate::replica::{Hiding, LeafRows, Snapshot};
+use crate::replication::fetch::{PartError, PartReader};
 use crate::replication::repair::throttle::Work;
 use crate::replication::scripts::functions::LIBRARIES_KEY;
 use crate::ring::partition::Partitions;
@@ -320,21 +322,19 @@ impl Backups {
                 .off(move || read_frame(&directory, number, place))
                 .await;
         }
-        let request = Request::Backup {
+        let reader = PartReader::new(&self.core.env, node, timeouts::node::BACKUP_PART);
+        let request = FetchRequest::Backup {
             name: name.to_owned(),
             number,
             place,
         };
         let mut why = CallError::NotSent;
         for _ in 0..TRIES {
-            why = match timeout(PEER_TIMEOUT, self.core.env.call(node, &request)).await {
-                Ok(Ok(Response::Backup(read))) => return Ok(read),
-                Ok(Ok(Response::Refused(why))) => {
-                    return Err(BackupError::PeerRefused(node, why));
-                }
-                Ok(Ok(_)) => return Err(BackupError::PeerMisanswered(node)),
-                Ok(Err(error)) => error,
-                Err(_) => CallError::NoAnswer,
+            why = match reader.next(request.clone()).await {
+                Ok(Response::Backup(read)) => return Ok(read),
+                Ok(_) => return Err(BackupError::PeerMisanswered(node)),
+                Err(PartError::Refused(why)) => return Err(BackupError::PeerRefused(node, why)),
+                Err(PartError::Silent(error)) => error,
             };
             sleep(PAUSE).await;
         }

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::frame::Frame;
 use super::{BackupError, BackupStage, Backups, Site};
 use crate::base::id::{Partition, Region};
+use crate::base::timeouts;
 use crate::commands::acl::UserRecord;
 use crate::model::RowKey;
 use crate::replica::{LeafRows, Pinned, Snapshot};
@@ -22,8 +23,6 @@ use crate::ring::partition::Partitions;
 
 /// How often to look whether others have what was restored.
 const PAUSE: Duration = Duration::from_millis(250);
-/// How long a restore waits for a handoff that makes no progress.
-const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// Regions that are pulled side by side.
 const SIDE_BY_SIDE: usize = 8;
 
@@ -193,7 +192,7 @@ impl Backups {
     pub(super) async fn wait_for_handoff(&self) {
         let mut fewest = usize::MAX;
         let mut progressed = Instant::now();
-        while progressed.elapsed() < HANDOFF_TIMEOUT {
+        while progressed.elapsed() < timeouts::node::RESTORE_HANDOFF {
             let view = self.core.coordinator.view.load_full();
             let held = self
                 .core

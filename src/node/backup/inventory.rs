@@ -6,13 +6,14 @@ use std::io;
 use std::path::Path;
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
 use super::frame::Frame;
-use super::{BackupError, Backups, PEER_TIMEOUT, Site};
+use super::{BackupError, Backups, Site};
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 use crate::cluster::BACKUP_CATALOG;
-use crate::peer::{Request, Response};
+use crate::peer::{FetchRequest, Response};
+use crate::replication::fetch::PartReader;
 use crate::storage::backup::catalog::{CatalogEntry, DATA, Manifest};
 use crate::storage::backup::{BackupDirectory, BackupReader, FramePosition};
 
@@ -50,7 +51,7 @@ pub struct BackupInventory {
     pub entry: CatalogEntry,
     /// What they lack.
     pub coverage: BackupCoverage,
-    /// The files that each member can read, in the order of [`Request::Backup`].
+    /// The files that each member can read, in the order of [`FetchRequest::Backup`].
     pub(super) held: BTreeMap<NodeId, Vec<String>>,
     /// The members that were asked and did not answer.
     pub(super) away: Vec<NodeId>,
@@ -147,7 +148,7 @@ impl Backups {
             return self.catalog_of_old_peer(peer, name).await;
         }
         match self
-            .ask(peer, Request::BackupCatalog(name.to_owned()))
+            .ask(peer, FetchRequest::BackupCatalog(name.to_owned()))
             .await?
         {
             Response::BackupCatalog(entry) => Some(*entry),
@@ -159,7 +160,7 @@ impl Backups {
     async fn catalog_of_old_peer(&self, peer: NodeId, name: &str) -> Option<CatalogEntry> {
         let mut entry = CatalogEntry::default();
         loop {
-            let request = Request::Backup {
+            let request = FetchRequest::Backup {
                 name: name.to_owned(),
                 number: entry.files.len().try_into().ok()?,
                 place: FramePosition::default(),
@@ -172,14 +173,12 @@ impl Backups {
         }
     }
 
-    async fn ask(&self, peer: NodeId, request: Request) -> Option<Response> {
+    async fn ask(&self, peer: NodeId, request: FetchRequest) -> Option<Response> {
         if !self.core.coordinator.view.load().is_live(peer) {
             return None;
         }
-        timeout(PEER_TIMEOUT, self.core.env.call(peer, &request))
-            .await
-            .ok()?
-            .ok()
+        let reader = PartReader::new(&self.core.env, peer, timeouts::node::BACKUP_PART);
+        reader.next(request).await.ok()
     }
 }
 

@@ -138,7 +138,7 @@ impl Evictor {
                 .disk
                 .and_then(|disk| state.rules.max_data?.on_disk(disk.size)),
             disk_bound: state.disk_bound.map(|bound| bound.bytes),
-            disk_room: state
+            disk_space: state
                 .rules
                 .policy
                 .and(state.disk)

@@ -12,15 +12,14 @@ use super::disk_bound::DiskBound;
 use super::{Evictor, bytes_of};
 use crate::base::eviction::EvictionRules;
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts;
 use crate::cluster::{ClusterView, EVICTION};
 use crate::env::blocking;
-use crate::peer::{FillReport, Request, Response};
+use crate::peer::{ClusterRequest, FillReport, Request, Response};
 use crate::replica::{RegionSize, Victim, VictimPicker};
 
 /// The pause after a turn that has evicted nothing: at least, and unless writers need credit.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
-/// How long a turn waits for a peer before it uses the peer's previous answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Writes wait when the data is above its bound by one part in so many.
 const SLACK: u64 = 25;
 /// Eviction goes below the bound by one part in so many, so that it works in batches.
@@ -87,9 +86,9 @@ fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
 async fn ask_peers(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view.load_full();
-    let request = Request::Fill {
+    let request = Request::Cluster(ClusterRequest::Fill {
         is_urgent: coordinator.credit.take_demand(),
-    };
+    });
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
     for &node in view.nodes.keys() {
@@ -106,7 +105,7 @@ async fn ask_peers(evictor: &Arc<Evictor>) {
             answers.push(answered);
         }
     }
-    let _ = timeout(ANSWER_TIMEOUT, join_all(answers)).await;
+    let _ = timeout(timeouts::node::FILL_REPORT, join_all(answers)).await;
 }
 
 impl Turns {
@@ -258,7 +257,7 @@ impl NodeFill {
             .bound()
             .map(below)
             .into_iter()
-            .chain(self.report.disk_room)
+            .chain(self.report.disk_space)
             .min()
     }
 }

@@ -8,13 +8,16 @@ use futures_util::future::{FutureExt, join_all};
 use parking_lot::Mutex;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::Node;
-use super::answer::{Answer, now, refused};
+use super::batches::may_apply_at_once;
+use super::delta_service::{acknowledge, apply_delta};
 use crate::base::headroom::HEADROOM;
 use crate::base::id::NodeId;
+use crate::base::timeouts;
 use crate::model::Delta;
 use crate::model::intent::{Intent, Part};
-use crate::peer::{Request, Response, StepRequest, StepResponse};
+use crate::node::Node;
+use crate::peer::response::{now, refused};
+use crate::peer::{DeltaRequest, PendingResponse, Request, Response, StepRequest, StepResponse};
 use crate::replication::step::{self, acceptor, sloppy, verdict};
 
 /// The pause between two checks for intents that stay: while keys are locked for one, and otherwise.
@@ -22,10 +25,10 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_
 
 /// The intents that a task is concluding.
 #[derive(Default)]
-pub(super) struct Concluding(Mutex<BTreeSet<Part>>);
+pub(in crate::node) struct Concluding(Mutex<BTreeSet<Part>>);
 
 /// Answers [`Request::Step`].
-pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> Answer {
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
         let transfers = node.coordinator.transfers.clone();
         let send = move |response: StepResponse| {
@@ -48,7 +51,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> An
 }
 
 /// Finds the outcome of intents whose coordinator has not reported it.
-pub(super) async fn settle_loop(node: Arc<Node>) {
+pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
     let (mut since, asking) = (
         BTreeMap::<Part, Instant>::new(),
         Arc::new(Concluding::default()),
@@ -64,8 +67,10 @@ pub(super) async fn settle_loop(node: Arc<Node>) {
             if is_awaited && now < first_seen + node.options.failure_timeout {
                 pause = PAUSES.0;
             }
-            let is_due = is_awaited || now >= first_seen + node.options.peer_timeout / 2;
-            if is_due && !node.liveness.is_looking_around() && asking.0.lock().insert(intent.id) {
+            let is_due = is_awaited
+                || now >= first_seen + timeouts::node::intent_outcome(node.options.peer_timeout);
+            if is_due && !node.liveness.is_discovering_peers() && asking.0.lock().insert(intent.id)
+            {
                 let (this, asking, id) = (node.clone(), asking.clone(), intent.id);
                 node.env.spawn(Box::pin(
                     settle(this, intent).map(move |()| _ = asking.0.lock().remove(&id)),
@@ -112,7 +117,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
             Box::pin(
                 coordinator
                     .transfers
-                    .turnstile
+                    .turnstile()
                     .pass_bytes(body.len(), applying),
             )
             .await
@@ -134,19 +139,19 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
         .for_each(|some| node.replica().look_at_deltas(some.iter()));
     for mut delta in deltas {
         acceptor::drop_overtaken_patches(node.replica(), &mut delta);
-        let request = Request::Apply {
+        let request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,
             conditional: false,
             exact: false,
-        };
-        if !node.may_apply_at_once(&request) {
+        });
+        if !may_apply_at_once(node, &request) {
             later.push(node.answer(source, request));
             continue;
         }
-        match node.apply_delta(&request, now_ms) {
+        match apply_delta(node, &request, now_ms) {
             Ok(applied) if applied.needs_only_its_commit() => {}
-            Ok(applied) => later.push(node.acknowledge(source, applied)),
+            Ok(applied) => later.push(acknowledge(node, source, applied)),
             Err(fault) => later.push(now(refused(fault))),
         }
     }

@@ -4,69 +4,71 @@
 
 use bytes::Bytes;
 
-use super::Node;
-use super::answer::{Answer, now, refused, stranger};
+use super::stored;
 use crate::base::id::{NodeId, Region};
 use crate::causality::{Dot, RowAnswer, Text};
 use crate::model::KeySet;
-use crate::peer::{Response, RowQuestion};
+use crate::node::Node;
+use crate::peer::response::{now, refused};
+use crate::peer::{PendingResponse, Response, RowQuestion};
 use crate::storage::Ticket;
 
 /// Most bytes of versions in one answer to several questions.
 const ANSWER_BYTES: usize = 64 << 10;
 
-impl Node {
-    /// Answers [`Request::Row`](crate::peer::Request::Row).
-    pub(super) fn answer_row(
-        &self,
-        from: NodeId,
-        region: Region,
-        row: &Bytes,
-        dots: &[Dot],
-    ) -> Answer {
-        if !self.replica().knows(region) {
-            return now(stranger(region));
-        }
-        // The peer would take the rows that this node has lost for never written.
-        if self.replica().identity().is_amnesiac() {
-            return now(Response::NonVoting);
-        }
-        match self.replica().answer(region, row, dots) {
-            Ok(answer) => {
-                let transfers = &self.coordinator.transfers;
-                let answer = transfers.to_answer(from, Some(region), Response::Row(answer));
-                self.stored(self.replica().submitted(region), answer)
-            }
-            Err(fault) => now(refused(fault)),
-        }
+/// Answers [`Request::Row`](crate::peer::Request::Row).
+pub(super) fn answer_row(
+    node: &Node,
+    from: NodeId,
+    region: Region,
+    row: &Bytes,
+    dots: &[Dot],
+) -> PendingResponse {
+    // The peer would take the rows that this node has lost for never written.
+    if node.replica().identity().is_amnesiac() {
+        return now(Response::NonVoting);
     }
+    match node.replica().answer(region, row, dots) {
+        Ok(answer) => {
+            let transfers = &node.coordinator.transfers;
+            let answer = transfers.to_answer(from, Some(region), Response::Row(answer));
+            stored(node, node.replica().submitted(region), answer)
+        }
+        Err(fault) => now(refused(fault)),
+    }
+}
 
-    /// Answers [`Request::Rows`](crate::peer::Request::Rows).
-    pub(super) fn answer_rows(&self, questions: &[RowQuestion]) -> Answer {
-        let (mut room, mut ticket) = (ANSWER_BYTES, Ticket::default());
-        let answer = |question: &RowQuestion| {
-            let answer = self.answer_at_once(question)?;
-            let payloads = answer.change.new.iter().map(|version| &version.payload);
-            if payloads
-                .clone()
-                .any(|it| it.text().and_then(Text::large).is_some())
-            {
-                return None;
-            }
-            room = room.checked_sub(payloads.map(|it| it.data_len()).sum())?;
-            ticket = ticket.max(self.replica().submitted(question.region));
-            Some(answer)
-        };
-        let answers = questions.iter().map(answer).collect();
-        self.stored(ticket, Response::Rows(answers))
-    }
+/// Answers [`Request::Rows`](crate::peer::Request::Rows).
+pub(super) fn answer_rows(node: &Node, questions: &[RowQuestion]) -> PendingResponse {
+    let (mut capacity, mut ticket) = (ANSWER_BYTES, Ticket::default());
+    let answer = |question: &RowQuestion| {
+        let answer = answer_at_once(node, question)?;
+        let payloads = answer.change.new.iter().map(|version| &version.payload);
+        if payloads
+            .clone()
+            .any(|it| it.text().and_then(Text::large).is_some())
+        {
+            return None;
+        }
+        capacity = capacity.checked_sub(payloads.map(|it| it.data_len()).sum())?;
+        ticket = ticket.max(node.replica().submitted(question.region));
+        Some(answer)
+    };
+    let answers = questions.iter().map(answer).collect();
+    stored(node, ticket, Response::Rows(answers))
+}
 
-    /// None if the question has to wait, or would be refused.
-    fn answer_at_once(&self, RowQuestion { region, row, dots }: &RowQuestion) -> Option<RowAnswer> {
-        let is_free = self.replica().knows(*region)
-            && !self.replica().identity().is_amnesiac()
-            && self.coordinator.scripts.running.holding(*region).is_none()
-            && !self.are_keys_taken(*region, &|| KeySet::of_row(row));
-        is_free.then(|| self.replica().answer(*region, row, dots).ok())?
-    }
+/// None if the question has to wait, or would be refused.
+fn answer_at_once(
+    node: &Node,
+    RowQuestion { region, row, dots }: &RowQuestion,
+) -> Option<RowAnswer> {
+    let is_free = node.replica().knows(*region)
+        && !node.replica().identity().is_amnesiac()
+        && node.coordinator.scripts.running.holding(*region).is_none()
+        && !node
+            .coordinator
+            .transfers
+            .are_keys_taken(*region, &|| KeySet::of_row(row));
+    is_free.then(|| node.replica().answer(*region, row, dots).ok())?
 }

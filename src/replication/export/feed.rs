@@ -1,7 +1,5 @@
 //! A coordinator's side of an export: a snapshot of its partitions, then their changes, read by the exporting node.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
@@ -10,40 +8,45 @@ use tokio::time::{Instant, sleep};
 
 use super::gate::{Closed, Gate};
 use super::records::{Records, decode_row};
-use super::{CHUNK_BYTES, ExportError, KEEP_EVERY};
+use super::{CHUNK_BYTES, ExportError};
 use crate::base::id::{Db, Region};
+use crate::base::timeouts;
 use crate::commands::dump::changes::Changes;
 use crate::env::blocking;
 use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
 use crate::rdb::write::RdbVersion;
 use crate::replica::Tap;
-use crate::replication::Coordinator;
+use crate::replication::fetch::Sources;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::repair::sync::CatchUpError;
 use crate::replication::step::locks::{Guard, KeyIds, Mode};
 use crate::replication::step::{entry, takeover};
+use crate::replication::{Coordinator, CoordinatorCore};
 use crate::resp::Reply;
 
 /// Most feeds of a node. Each keeps the store from dropping old tables, and may fill a tap.
 pub(super) const MAX_FEEDS: usize = 8;
 /// Memory for the changes that a follower has not been sent: Redis' default limit for a replica.
 const TAP_BYTES: usize = 256 << 20;
-/// A feed is dropped when so many [`FeedStep::Keep`] are missing.
-const MISSED_KEEPS: u32 = 30;
 
 /// The feeds of a node.
 #[derive(Default)]
 pub struct Feeds {
-    /// What new writes wait at.
-    pub gate: Arc<Gate>,
-    open: Mutex<BTreeMap<u64, Arc<Feed>>>,
+    gate: Arc<Gate>,
+    open: Sources<Arc<Feed>, MAX_FEEDS>,
+}
+
+impl Feeds {
+    /// The gate at which new writes wait while an export takes its snapshot.
+    pub fn gate(&self) -> &Arc<Gate> {
+        &self.gate
+    }
 }
 
 struct Feed {
     plan: FeedPlan,
     regions: Vec<Region>,
-    wanted: AtomicBool,
     hold: Mutex<Option<(Closed, Guard)>>,
     /// Locked by blocking work only.
     output: Mutex<Output>,
@@ -60,138 +63,139 @@ struct Output {
     unsent: BytesMut,
 }
 
-impl Coordinator {
-    /// Does a step of the feed with this number.
-    pub async fn feed(self: &Arc<Self>, number: u64, step: FeedStep) -> Result<Reply, ExportError> {
-        let feed = self
-            .feeds
-            .open
-            .lock()
-            .get(&number)
-            .cloned()
-            .ok_or(ExportError::Lost);
-        match step {
-            FeedStep::Open(plan) => self.open_feed(number, plan).await?,
-            FeedStep::Hold => self.hold_writes(&feed?).await?,
-            FeedStep::Cut => return self.work_on(feed?, Feed::cut).await,
-            FeedStep::Release => drop(feed?.hold.lock().take().ok_or(ExportError::Slow)?),
-            FeedStep::Measure => return self.work_on(feed?, |feed, _| feed.measure()).await,
-            FeedStep::Read => return self.work_on(feed?, Feed::read).await,
-            FeedStep::Keep => {
-                let feed = feed?;
-                feed.wanted.store(true, Ordering::Relaxed);
-                // A store that has failed is opened again only when no snapshot holds it.
-                self.replica.intake().check_sound()?;
-                if feed.plan.changes {
-                    self.check_speaks_for(&feed.regions)?;
-                }
+/// Does a step of the feed with this number.
+pub async fn run_feed_step(
+    coordinator: &Arc<Coordinator>,
+    number: u64,
+    step: FeedStep,
+) -> Result<Reply, ExportError> {
+    let open = &coordinator.feeds.open;
+    let feed = open
+        .with(number, |feed| feed.clone())
+        .ok_or(ExportError::Lost);
+    match step {
+        FeedStep::Open(plan) => open_feed(coordinator, number, plan).await?,
+        FeedStep::Hold => hold_writes(coordinator, &feed?).await?,
+        FeedStep::Cut => return work_on(coordinator, feed?, Feed::cut).await,
+        FeedStep::Release => drop(feed?.hold.lock().take().ok_or(ExportError::Slow)?),
+        FeedStep::Measure => return work_on(coordinator, feed?, |feed, _| feed.measure()).await,
+        FeedStep::Read => return work_on(coordinator, feed?, Feed::read).await,
+        FeedStep::Keep => {
+            let feed = open.touch(number).ok_or(ExportError::Lost)?;
+            // A store that has failed is opened again only when no snapshot holds it.
+            coordinator.replica.intake().check_sound()?;
+            if feed.plan.changes {
+                check_speaks_for(coordinator, &feed.regions)?;
             }
-            FeedStep::Close => drop(self.feeds.open.lock().remove(&number)),
         }
-        Ok(Reply::ok())
+        FeedStep::Close => open.remove(number),
     }
+    Ok(Reply::ok())
+}
 
-    async fn open_feed(self: &Arc<Self>, number: u64, plan: FeedPlan) -> Result<(), ExportError> {
-        let of_db = |db| {
-            plan.partitions.iter().map(move |partition| Region {
-                db: Db(db as u8),
-                partition: *partition,
-            })
-        };
-        let regions: Vec<Region> = (0..self.databases).flat_map(of_db).collect();
-        self.check_speaks_for(&regions)?;
-        if !takeover::await_settled(self, &regions).await {
-            return Err(CatchUpError::TooMuch.into());
-        }
-        self.syncs.catch_up(&regions).await?;
-        let mut open = self.feeds.open.lock();
-        if open.len() >= MAX_FEEDS {
-            return Err(ExportError::TooMany);
-        }
-        let feed = Feed {
-            plan,
-            regions,
-            wanted: false.into(),
-            hold: Mutex::default(),
-            output: Mutex::default(),
-        };
-        open.insert(number, Arc::new(feed));
-        self.env
-            .spawn(Box::pin(drop_when_abandoned(Arc::downgrade(self), number)));
-        Ok(())
-    }
-
-    /// Refuses regions of which this node may lack acknowledged writes. Stand-ins do not count: they have no old keys.
-    fn check_speaks_for(&self, regions: &[Region]) -> Result<(), ExportError> {
-        self.replica.intake().check_sound()?;
-        let view = self.view.load();
-        let speaks_for = |region: Region| {
-            let owners = view.ring.owners_of(region);
-            let needed = to_meet_all(owners.len(), self.quorums.write_of(region.db).into())
-                .min(owners.len() / 2 + 1);
-            view.owns_region(region)
-                && owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
-        };
-        let lacking = regions
-            .iter()
-            .find(|region| !self.replica.knows(**region) || !speaks_for(**region));
-        lacking.map_or(Ok(()), |region| {
-            Err(ExportError::Owners(region.partition.0))
+async fn open_feed(
+    coordinator: &Arc<Coordinator>,
+    number: u64,
+    plan: FeedPlan,
+) -> Result<(), ExportError> {
+    let of_db = |db| {
+        plan.partitions.iter().map(move |partition| Region {
+            db: Db(db as u8),
+            partition: *partition,
         })
+    };
+    let regions: Vec<Region> = (0..coordinator.databases).flat_map(of_db).collect();
+    check_speaks_for(coordinator, &regions)?;
+    if !takeover::await_settled(coordinator, &regions).await {
+        return Err(CatchUpError::TooMuch.into());
     }
+    coordinator.syncs.catch_up(&regions).await?;
+    let feed = Feed {
+        plan,
+        regions,
+        hold: Mutex::default(),
+        output: Mutex::default(),
+    };
+    if !coordinator.feeds.open.insert(number, Arc::new(feed)) {
+        return Err(ExportError::TooMany);
+    }
+    coordinator.env.spawn(Box::pin(drop_when_abandoned(
+        Arc::downgrade(coordinator),
+        number,
+    )));
+    Ok(())
+}
 
-    /// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
-    async fn hold_writes(self: &Arc<Self>, feed: &Arc<Feed>) -> Result<(), ExportError> {
-        let guard = entry::lock(
-            self,
-            KeyIds::new(),
-            Mode::Everything,
-            Instant::now() + self.timeout,
-        )
-        .await;
-        *feed.hold.lock() = Some((self.feeds.gate.close(), guard.ok_or(ExportError::Slow)?));
-        let feed = Arc::downgrade(feed);
-        let longest = self.timeout / 2;
-        self.env.spawn(Box::pin(async move {
-            sleep(longest).await;
-            if let Some(feed) = feed.upgrade() {
-                feed.hold.lock().take();
-            }
-        }));
-        Ok(())
-    }
+/// Refuses regions of which this node may lack acknowledged writes. Stand-ins do not count: they have no old keys.
+fn check_speaks_for(coordinator: &CoordinatorCore, regions: &[Region]) -> Result<(), ExportError> {
+    coordinator.replica.intake().check_sound()?;
+    let view = coordinator.view.load();
+    let speaks_for = |region: Region| {
+        let owners = view.ring.owners_of(region);
+        let needed = to_meet_all(owners.len(), coordinator.quorums.write_of(region.db).into())
+            .min(owners.len() / 2 + 1);
+        view.owns_region(region)
+            && owners.iter().filter(|owner| view.counts(**owner)).count() >= needed
+    };
+    let lacking = regions
+        .iter()
+        .find(|region| !coordinator.replica.knows(**region) || !speaks_for(**region));
+    lacking.map_or(Ok(()), |region| {
+        Err(ExportError::Owners(region.partition.0))
+    })
+}
 
-    async fn work_on(
-        self: &Arc<Self>,
-        feed: Arc<Feed>,
-        work: fn(&Feed, &Coordinator) -> Result<Reply, ExportError>,
-    ) -> Result<Reply, ExportError> {
-        let this = self.clone();
-        blocking(&*self.env, move || work(&feed, &this))
-            .await
-            .ok_or(ExportError::Lost)?
-    }
+/// Writes go on by themselves before the nodes that forwarded them give up, whatever becomes of the export.
+async fn hold_writes(coordinator: &Arc<Coordinator>, feed: &Arc<Feed>) -> Result<(), ExportError> {
+    let guard = entry::lock(
+        coordinator,
+        KeyIds::new(),
+        Mode::Everything,
+        Instant::now() + coordinator.timeout,
+    )
+    .await;
+    *feed.hold.lock() = Some((
+        coordinator.feeds.gate().close(),
+        guard.ok_or(ExportError::Slow)?,
+    ));
+    let feed = Arc::downgrade(feed);
+    let longest = timeouts::node::export_write_hold(coordinator.timeout);
+    coordinator.env.spawn(Box::pin(async move {
+        sleep(longest).await;
+        if let Some(feed) = feed.upgrade() {
+            feed.hold.lock().take();
+        }
+    }));
+    Ok(())
+}
+
+async fn work_on(
+    coordinator: &Arc<Coordinator>,
+    feed: Arc<Feed>,
+    work: fn(&Feed, &CoordinatorCore) -> Result<Reply, ExportError>,
+) -> Result<Reply, ExportError> {
+    let owned = coordinator.clone();
+    blocking(&*coordinator.env, move || work(&feed, &owned))
+        .await
+        .ok_or(ExportError::Lost)?
 }
 
 async fn drop_when_abandoned(coordinator: Weak<Coordinator>, number: u64) {
     loop {
-        sleep(KEEP_EVERY * MISSED_KEEPS).await;
+        sleep(timeouts::node::IDLE_FEED).await;
         let Some(coordinator) = coordinator.upgrade() else {
             return;
         };
-        let mut open = coordinator.feeds.open.lock();
-        if !open
-            .get(&number)
-            .is_some_and(|feed| feed.wanted.swap(false, Ordering::Relaxed))
-        {
-            open.remove(&number);
-            return;
+        let open = &coordinator.feeds.open;
+        let is_abandoned = |used: Instant| used.elapsed() >= timeouts::node::IDLE_FEED;
+        if open.last_used(number).is_none_or(is_abandoned) {
+            return open.remove(number);
         }
     }
 }
 
 impl Feed {
-    fn cut(&self, coordinator: &Coordinator) -> Result<Reply, ExportError> {
+    fn cut(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let replica = &coordinator.replica;
         let tap = self
             .plan
@@ -206,7 +210,7 @@ impl Feed {
             }
         }
         // A region may have been given away since the feed was opened.
-        coordinator.check_speaks_for(&self.regions)?;
+        check_speaks_for(coordinator, &self.regions)?;
         let now = coordinator.env.now_ms();
         let records = |copies| Some(Records::new(copies, now, self.plan.version));
         *self.output.lock() = Output {
@@ -232,7 +236,7 @@ impl Feed {
     }
 
     /// Some bytes, and whether they end the snapshot or the round.
-    fn read(&self, coordinator: &Coordinator) -> Result<Reply, ExportError> {
+    fn read(&self, coordinator: &CoordinatorCore) -> Result<Reply, ExportError> {
         let mut output = self.output.lock();
         let (bytes, ended) = match &mut output.to_send {
             Some(records) => records.read()?,
@@ -248,7 +252,7 @@ impl Feed {
 impl Output {
     fn read_changes(
         &mut self,
-        coordinator: &Coordinator,
+        coordinator: &CoordinatorCore,
         version: Option<RdbVersion>,
     ) -> Result<(Bytes, bool), ExportError> {
         let tap = self.tap.as_deref().ok_or(ExportError::Lost)?;

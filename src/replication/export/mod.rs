@@ -15,17 +15,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 pub(super) use self::feed::Feeds;
+pub use self::feed::run_feed_step;
 pub use self::summary::ExportSummary;
 use super::Coordinator;
+use super::fetch::{PartError, PartReader};
 use super::multi_key::scan::{ScanScope, is_asked};
 use super::repair::sync::CatchUpError;
 use crate::base::id::{NodeId, Partition};
+use crate::base::timeouts;
 use crate::commands::node::follow::Follower;
 use crate::model::Fault;
-use crate::peer::{FeedPlan, FeedStep, PeerRefusal, Request, Response};
+use crate::peer::{FeedPlan, FeedStep, FetchRequest, PeerRefusal, Response};
 use crate::replica::TapError;
 use crate::resp::Reply;
 use crate::resp::parts::items;
@@ -34,8 +37,6 @@ use crate::resp::parts::items;
 const CHUNK_BYTES: usize = 256 << 10;
 /// How often feeds are told that they are still wanted.
 const KEEP_EVERY: Duration = Duration::from_secs(1);
-/// How long a step may take: it may have to read a very large collection. A node that dies is noticed by its link.
-const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the snapshot is tried, and the pause in between: a node may have died a moment ago.
 const TRIES: usize = 4;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -113,7 +114,7 @@ impl Export {
         scope: ScanScope,
         wants: &Follower,
     ) -> Result<Export, ExportError> {
-        let shares = coordinator.shares(scope)?;
+        let shares = shares_of(coordinator, scope)?;
         let export = Export {
             coordinator: coordinator.clone(),
             number: coordinator.env.random(),
@@ -140,7 +141,7 @@ impl Export {
         for step in [FeedStep::Cut, FeedStep::Release] {
             export.ask_all(step).await?;
         }
-        if coordinator.shares(scope)? != shares {
+        if shares_of(coordinator, scope)? != shares {
             return Err(ExportError::LayoutChanged);
         }
         Ok(export)
@@ -193,7 +194,7 @@ impl Export {
     }
 
     async fn ask(&self, node: NodeId, step: FeedStep) -> Result<Reply, ExportError> {
-        self.coordinator.ask_feed(node, self.number, step).await
+        ask_feed(&self.coordinator, node, self.number, step).await
     }
 }
 
@@ -203,7 +204,7 @@ impl Drop for Export {
             let coordinator = self.coordinator.clone();
             let number = self.number;
             let close =
-                async move { drop(coordinator.ask_feed(node, number, FeedStep::Close).await) };
+                async move { drop(ask_feed(&coordinator, node, number, FeedStep::Close).await) };
             self.coordinator.env.spawn(Box::pin(close));
         }
     }
@@ -226,53 +227,51 @@ impl Round<'_> {
     }
 }
 
-impl Coordinator {
-    /// The partitions of a scope, by coordinator.
-    fn shares(&self, scope: ScanScope) -> Result<BTreeMap<NodeId, Vec<Partition>>, ExportError> {
-        let view = self.view.load();
-        let mut shares: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
-        for partition in view
-            .ring
-            .partitions()
-            .iter()
-            .filter(|partition| is_asked(scope, &view, *partition))
-        {
-            let node = view
-                .coordinator(partition)
-                .ok_or(ExportError::Owners(partition.0))?;
-            shares.entry(node).or_default().push(partition);
-        }
-        Ok(shares)
+/// The partitions of a scope, by coordinator.
+fn shares_of(
+    coordinator: &Coordinator,
+    scope: ScanScope,
+) -> Result<BTreeMap<NodeId, Vec<Partition>>, ExportError> {
+    let view = coordinator.view.load();
+    let mut shares: BTreeMap<NodeId, Vec<Partition>> = BTreeMap::new();
+    for partition in view
+        .ring
+        .partitions()
+        .iter()
+        .filter(|partition| is_asked(scope, &view, *partition))
+    {
+        let node = view
+            .coordinator(partition)
+            .ok_or(ExportError::Owners(partition.0))?;
+        shares.entry(node).or_default().push(partition);
     }
+    Ok(shares)
+}
 
-    async fn ask_feed(
-        self: &Arc<Self>,
-        node: NodeId,
-        number: u64,
-        step: FeedStep,
-    ) -> Result<Reply, ExportError> {
-        if node == self.view.load().me {
-            return self.feed(number, step).await;
-        }
-        match timeout(
-            STEP_TIMEOUT,
-            self.env.call(node, &Request::Feed { number, step }),
-        )
-        .await
-        {
-            Ok(Ok(Response::Reply { reply, .. })) => Ok(reply),
-            Ok(Ok(Response::Refused(why))) => {
-                Err(ExportError::Refused(self.member_name(node), why))
-            }
-            _ => Err(ExportError::Silent(self.member_name(node))),
-        }
+async fn ask_feed(
+    coordinator: &Arc<Coordinator>,
+    node: NodeId,
+    number: u64,
+    step: FeedStep,
+) -> Result<Reply, ExportError> {
+    if node == coordinator.view.load().me {
+        return run_feed_step(coordinator, number, step).await;
     }
+    let reader = PartReader::new(&coordinator.env, node, timeouts::node::FEED_STEP);
+    match reader.next(FetchRequest::Feed { number, step }).await {
+        Ok(Response::Reply { reply, .. }) => Ok(reply),
+        Err(PartError::Refused(why)) => {
+            Err(ExportError::Refused(member_name(coordinator, node), why))
+        }
+        _ => Err(ExportError::Silent(member_name(coordinator, node))),
+    }
+}
 
-    fn member_name(&self, node: NodeId) -> String {
-        self.view
-            .load()
-            .nodes
-            .get(&node)
-            .map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
-    }
+fn member_name(coordinator: &Coordinator, node: NodeId) -> String {
+    coordinator
+        .view
+        .load()
+        .nodes
+        .get(&node)
+        .map_or_else(|| node.to_string(), |standing| standing.member.name.clone())
 }

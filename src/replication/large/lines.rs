@@ -14,6 +14,9 @@ use tokio::sync::watch;
 use crate::base::id::Region;
 use crate::model::KeySet;
 
+/// Most requests that wait in lines. Further deltas are refused, and syncs make up for them.
+const MOST_IN_LINE: usize = 65_536;
+
 /// What a line is for: a row of a region, or with an empty row the region itself.
 type Line = (Region, Bytes);
 
@@ -21,7 +24,7 @@ type Line = (Region, Bytes);
 #[derive(Default)]
 pub struct Lines {
     last: Mutex<BTreeMap<Line, Last>>,
-    turns: AtomicUsize,
+    places: AtomicUsize,
 }
 
 /// The end of a line.
@@ -32,7 +35,7 @@ struct Last {
 }
 
 /// A place in some lines. Those behind it go on when it is dropped.
-pub struct Turn {
+pub struct LinePlace {
     all: Arc<Lines>,
     lines: SmallVec<[Line; 1]>,
     ahead: SmallVec<[watch::Receiver<()>; 1]>,
@@ -40,9 +43,13 @@ pub struct Turn {
 }
 
 impl Lines {
+    pub fn is_full(&self) -> bool {
+        self.places() >= MOST_IN_LINE
+    }
+
     /// How many turns there are in all.
-    pub fn turns(&self) -> usize {
-        self.turns.load(Ordering::Relaxed)
+    fn places(&self) -> usize {
+        self.places.load(Ordering::Relaxed)
     }
 
     /// Whether anybody is in the line of one of these rows.
@@ -51,13 +58,13 @@ impl Lines {
         region: Region,
         mut rows: impl Iterator<Item = &'a Bytes>,
     ) -> bool {
-        self.turns() > 0 && rows.any(|row| self.last.lock().contains_key(&(region, row.clone())))
+        self.places() > 0 && rows.any(|row| self.last.lock().contains_key(&(region, row.clone())))
     }
 
     /// Whether a request for these keys would overtake one that is in the line of their region.
     pub fn has_waiting(&self, region: Region, keys: impl FnOnce() -> KeySet) -> bool {
         let overlaps = |last: &Last| last.keys.overlaps(&keys());
-        self.turns() > 0
+        self.places() > 0
             && self
                 .last
                 .lock()
@@ -66,16 +73,16 @@ impl Lines {
     }
 
     /// Joins the line of a region, for some of its keys.
-    pub fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> Turn {
-        let turn = self.enter(region, [Bytes::new()].into_iter());
+    pub fn enter_region(self: &Arc<Self>, region: Region, keys: &KeySet) -> LinePlace {
+        let place = self.enter(region, [Bytes::new()].into_iter());
         if let Some(last) = self.last.lock().get_mut(&(region, Bytes::new())) {
             last.keys.join(keys);
         }
-        turn
+        place
     }
 
     /// Joins several lines at one moment, so that no two turns wait for each other.
-    pub fn enter(self: &Arc<Self>, region: Region, rows: impl Iterator<Item = Bytes>) -> Turn {
+    pub fn enter(self: &Arc<Self>, region: Region, rows: impl Iterator<Item = Bytes>) -> LinePlace {
         let mut lines: SmallVec<[Line; 1]> = rows.map(|row| (region, row)).collect();
         lines.sort();
         lines.dedup();
@@ -90,8 +97,8 @@ impl Lines {
             }
         };
         let ahead = lines.iter().filter_map(enter).collect();
-        self.turns.fetch_add(1, Ordering::Relaxed);
-        Turn {
+        self.places.fetch_add(1, Ordering::Relaxed);
+        LinePlace {
             all: self.clone(),
             lines,
             ahead,
@@ -100,7 +107,7 @@ impl Lines {
     }
 }
 
-impl Turn {
+impl LinePlace {
     /// Waits for those ahead.
     pub async fn wait(&mut self) {
         while let Some(ahead) = self.ahead.last_mut() {
@@ -111,7 +118,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for LinePlace {
     fn drop(&mut self) {
         let (own, mut last) = (self.own.subscribe(), self.all.last.lock());
         for line in &self.lines {
@@ -122,7 +129,7 @@ impl Drop for Turn {
                 last.remove(line);
             }
         }
-        self.all.turns.fetch_sub(1, Ordering::Relaxed);
+        self.all.places.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -141,7 +148,7 @@ mod tests {
         };
         let lines = Arc::new(Lines::default());
         let enter = |rows: &[&'static str]| lines.enter(region, rows.iter().map(|it| (*it).into()));
-        let is_due = |turn: &mut Turn| turn.wait().now_or_never().is_some();
+        let is_due = |place: &mut LinePlace| place.wait().now_or_never().is_some();
         let (mut a, mut b, mut both) = (enter(&["a"]), enter(&["b"]), enter(&["b", "a", "b"]));
         assert!(is_due(&mut a) && is_due(&mut b) && !is_due(&mut both));
         drop(b);
@@ -149,6 +156,6 @@ mod tests {
         drop(a);
         assert!(is_due(&mut both) && lines.is_any_taken(region, [&"a".into()].into_iter()));
         drop(both);
-        assert!(lines.last.lock().is_empty() && lines.turns() == 0);
+        assert!(lines.last.lock().is_empty() && lines.places() == 0);
     }
 }

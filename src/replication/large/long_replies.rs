@@ -5,43 +5,41 @@
 //! than a part. Where one breaks off, the client's connection ends, as it does when its own node
 //! cannot read on.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::FutureExt;
-use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
 
-use super::transfer::Transfers;
-use super::{CoordinatorCore, Finished};
+use super::Transfers;
 use crate::base::codec::{Decoded, Reader};
 use crate::base::id::NodeId;
 use crate::base::limits::PART_TAKEN_WITHIN;
+use crate::base::timeouts;
 use crate::env::{Env, blocking};
-use crate::peer::{PeerRefusal, Request, Response};
+use crate::peer::{FetchRequest, PeerRefusal, Response};
+use crate::replication::fetch::{OpenSource, PartError, PartReader, Sources};
+use crate::replication::{CoordinatorCore, Finished};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
 /// Bytes of elements that one answer holds.
 const PART_BYTES: usize = 256 * 1024;
-/// How long a reply is kept of which nobody asks for more: longer than a client may take for the part before.
-const ASKED_WITHIN: Duration = PART_TAKEN_WITHIN.saturating_mul(2);
 
 /// Keeps long replies for clients of other nodes, and fetches those that other nodes keep.
 pub struct LongReplies {
     core: Arc<CoordinatorCore>,
     transfers: Arc<Transfers>,
-    /// By number, with the time of the last request for a part.
-    kept: Mutex<BTreeMap<u64, (Long, Instant)>>,
+    kept: Sources<Long>,
 }
 
 impl LongReplies {
-    pub(super) fn new(core: &Arc<CoordinatorCore>, transfers: &Arc<Transfers>) -> LongReplies {
+    pub(in crate::replication) fn new(
+        core: &Arc<CoordinatorCore>,
+        transfers: &Arc<Transfers>,
+    ) -> LongReplies {
         LongReplies {
             core: core.clone(),
             transfers: transfers.clone(),
-            kept: Mutex::default(),
+            kept: Sources::default(),
         }
     }
 
@@ -86,17 +84,13 @@ impl LongReplies {
     /// reply from before a restart does not get another one.
     fn keep(&self, long: Long) -> u64 {
         let number = self.core.env.random();
-        self.kept.lock().insert(number, (long, Instant::now()));
+        self.kept.insert(number, long);
         number
     }
 
     /// The next elements of a reply that was kept.
     pub async fn next_part(&self, asker: NodeId, number: u64) -> Response {
-        let asked = self.kept.lock().get_mut(&number).map(|(long, asked)| {
-            *asked = Instant::now();
-            long.clone()
-        });
-        let Some(long) = asked else {
+        let Some(long) = self.kept.touch(number) else {
             return Response::Refused(PeerRefusal::ReplyNotKept);
         };
         let Some(left) = count(&*self.core.env, &long).await else {
@@ -122,18 +116,17 @@ impl LongReplies {
 
     /// Drops a kept reply that the peer no longer wants.
     pub fn forget(&self, number: u64) {
-        self.kept.lock().remove(&number);
+        self.kept.remove(number);
     }
 
     /// Forgets replies of which nobody asks for more. To be called now and then.
     pub fn forget_idle(&self) {
         self.kept
-            .lock()
-            .retain(|_, (_, asked)| asked.elapsed() < ASKED_WITHIN);
+            .retain(|_, idle| idle < timeouts::node::IDLE_LONG_REPLY);
     }
 
     /// The replies that `node` keeps under these numbers, under their names.
-    pub(super) async fn named_at(
+    pub(in crate::replication) async fn named_at(
         &self,
         node: NodeId,
         kept: Vec<(Reply, ReplyShape, u64)>,
@@ -152,12 +145,16 @@ impl LongReplies {
     }
 
     /// The reply that `node` keeps under this number, with its first part.
-    pub(super) async fn long_at(&self, node: NodeId, shape: ReplyShape, number: u64) -> Finished {
+    pub(in crate::replication) async fn long_at(
+        &self,
+        node: NodeId,
+        shape: ReplyShape,
+        number: u64,
+    ) -> Finished {
         let source = Arc::new(Source {
-            env: self.core.env.clone(),
+            parts: PartReader::new(&self.core.env, node, PART_TAKEN_WITHIN).open(number),
             transfers: self.transfers.clone(),
             node,
-            number,
         });
         match source.part().await {
             Ok((left, first)) => {
@@ -195,37 +192,26 @@ impl Finished {
 
 /// Where the elements of a reply come from.
 struct Source {
-    env: Arc<dyn Env>,
+    parts: OpenSource,
     transfers: Arc<Transfers>,
     node: NodeId,
-    number: u64,
 }
 
 impl Source {
     async fn part(&self) -> Result<(u64, Vec<Reply>), Broken> {
-        let answer = timeout(
-            PART_TAKEN_WITHIN,
-            self.env.call(self.node, &Request::Part(self.number)),
-        )
-        .await;
-        let Ok(Ok(answer)) = answer else {
-            return Err(Broken("the node that has it does not answer".into()));
-        };
+        let answer = self.parts.next(FetchRequest::Part).await;
+        let answer = answer.map_err(|error| match error {
+            PartError::Silent(_) => Broken("the node that has it does not answer".into()),
+            PartError::Refused(why) => Broken(why.to_string()),
+        })?;
         match self.transfers.fetch_answer(self.node, answer).await {
             Ok(Response::Part { left, items }) => {
                 let items = read_all(items).map_err(|error| Broken(error.to_string()))?;
                 Ok((left, items))
             }
-            Ok(Response::Refused(why)) => Err(Broken(why.to_string())),
             Ok(_) => Err(Broken("the node that has it answers something else".into())),
             Err(error) => Err(Broken(error.to_string())),
         }
-    }
-}
-
-impl Drop for Source {
-    fn drop(&mut self) {
-        drop(self.env.call(self.node, &Request::Enough(self.number)));
     }
 }
 

@@ -17,9 +17,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 
 use crate::base::id::Region;
-
-/// Work that has not advanced for so long is stuck, and no sign of life any more.
-const STUCK: Duration = Duration::from_secs(300);
+use crate::base::timeouts;
 
 /// The last signs of progress in each region.
 pub struct Progress {
@@ -32,7 +30,7 @@ pub struct Progress {
 #[derive(Clone, Copy)]
 struct Signs {
     /// Pieces of work that are under way here.
-    under_way: usize,
+    in_progress: usize,
     /// When work here last began, advanced or ended.
     own: Option<Instant>,
     /// When work last did so on any node.
@@ -40,13 +38,13 @@ struct Signs {
 }
 
 /// Large work that is under way until this is dropped.
-pub struct UnderWay {
+pub struct ProgressGuard {
     progress: Arc<Progress>,
     region: Region,
 }
 
 impl Progress {
-    pub(super) fn new(timeout: Duration) -> Arc<Progress> {
+    pub(in crate::replication) fn new(timeout: Duration) -> Arc<Progress> {
         Arc::new(Progress {
             timeout,
             regions: Mutex::default(),
@@ -55,15 +53,15 @@ impl Progress {
     }
 
     /// Large work begins here.
-    pub fn begin(self: &Arc<Self>, region: Region) -> UnderWay {
+    pub fn begin(self: &Arc<Self>, region: Region) -> ProgressGuard {
         self.note_own(region, 1);
         let progress = self.clone();
-        UnderWay { progress, region }
+        ProgressGuard { progress, region }
     }
 
     /// Whether work that has taken so long should count as large.
-    pub fn is_worth_a_sign(&self, taken: Duration) -> bool {
-        taken > self.timeout / 4
+    pub fn is_worth_reporting(&self, taken: Duration) -> bool {
+        taken > timeouts::node::progress_report(self.timeout)
     }
 
     /// Large work has advanced here.
@@ -72,7 +70,7 @@ impl Progress {
     }
 
     /// A peer says that it is working in these regions.
-    pub fn hear(&self, regions: impl Iterator<Item = Region>) {
+    pub fn note_remote(&self, regions: impl Iterator<Item = Region>) {
         let mut all = self.regions.lock();
         regions.for_each(|region| _ = signs_now(&mut all, region));
     }
@@ -92,7 +90,7 @@ impl Progress {
     }
 
     /// Waits for `work` until `deadline`, and beyond that for as long as there is progress in a region, or in any.
-    pub async fn patiently<T>(
+    pub async fn timeout_at<T>(
         &self,
         region: Option<Region>,
         mut deadline: Instant,
@@ -108,8 +106,8 @@ impl Progress {
     }
 
     /// Waits until there is something to tell the other nodes, and answers it.
-    pub async fn next_news(&self) -> Vec<Region> {
-        let pause = self.timeout / 4;
+    pub async fn next_report(&self) -> Vec<Region> {
+        let pause = timeouts::node::progress_report(self.timeout);
         loop {
             let since = Instant::now();
             tokio::time::sleep(pause).await;
@@ -130,7 +128,7 @@ impl Progress {
         let mut all = self.regions.lock();
         let signs = signs_now(&mut all, region);
         signs.own = Some(signs.any);
-        signs.under_way = signs.under_way.saturating_add_signed(more);
+        signs.in_progress = signs.in_progress.saturating_add_signed(more);
         self.begun.notify_one();
     }
 }
@@ -138,7 +136,7 @@ impl Progress {
 fn signs_now(all: &mut BTreeMap<Region, Signs>, region: Region) -> &mut Signs {
     let any = Instant::now();
     let signs = all.entry(region).or_insert(Signs {
-        under_way: 0,
+        in_progress: 0,
         own: None,
         any,
     });
@@ -148,7 +146,10 @@ fn signs_now(all: &mut BTreeMap<Region, Signs>, region: Region) -> &mut Signs {
 
 impl Signs {
     fn is_working(&self) -> bool {
-        self.under_way > 0 && self.own.is_some_and(|own| own.elapsed() < STUCK)
+        self.in_progress > 0
+            && self
+                .own
+                .is_some_and(|own| own.elapsed() < timeouts::node::STUCK_WORK)
     }
 
     fn last(&self) -> Instant {
@@ -160,7 +161,7 @@ impl Signs {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for ProgressGuard {
     fn drop(&mut self) {
         self.progress.note_own(self.region, -1);
     }
@@ -184,7 +185,7 @@ mod tests {
 
     async fn waited(progress: &Progress, region: Region) -> Duration {
         let began = Instant::now();
-        let never = progress.patiently(Some(region), began + TIMEOUT, pending::<()>());
+        let never = progress.timeout_at(Some(region), began + TIMEOUT, pending::<()>());
         assert!(never.await.is_err());
         began.elapsed()
     }
@@ -205,14 +206,14 @@ mod tests {
     async fn work_that_is_stuck_keeps_nobody_waiting_for_ever() {
         let progress = Progress::new(TIMEOUT);
         let _stuck = progress.begin(region(1));
-        assert!(waited(&progress, region(1)).await <= STUCK + TIMEOUT);
+        assert!(waited(&progress, region(1)).await <= timeouts::node::STUCK_WORK + TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_nodes_own_work_is_news() {
         let progress = Progress::new(TIMEOUT);
-        progress.hear([region(2)].into_iter());
+        progress.note_remote([region(2)].into_iter());
         let _work = progress.begin(region(1));
-        assert_eq!(progress.next_news().await, [region(1)]);
+        assert_eq!(progress.next_report().await, [region(1)]);
     }
 }

@@ -7,26 +7,27 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{Transfers, Turn};
+use super::Transfers;
+use super::lines::LinePlace;
 use crate::base::budget::Share;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts;
 use crate::causality::cell::texts_of;
 use crate::causality::text::{LargeText, Loan};
 use crate::causality::{Dot, Text};
-use crate::env::{CallError, blocking};
+use crate::env::blocking;
 use crate::model::text::parts_of;
 use crate::model::{Delta, Fault};
-use crate::peer::{Request, Response};
+use crate::peer::{FetchRequest, Response};
 use crate::replica::LeafRows;
+use crate::replication::fetch::{OpenSource, PartReader};
 use crate::replication::repair::throttle::Work;
 
 /// Parts that are asked for ahead.
 const WINDOW: usize = 4;
-/// How many timeouts one part may take.
-const PART_TIMEOUTS: u32 = 5;
 
 /// Why something was not fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -65,10 +66,10 @@ impl Versions for LeafRows {
 }
 
 /// Tells the lender when it is dropped that no more is needed.
-struct Borrowed<'a> {
-    transfers: &'a Transfers,
-    peer: NodeId,
+struct Borrowed {
+    source: OpenSource,
     loan: Loan,
+    part_bytes: usize,
 }
 
 impl Transfers {
@@ -79,19 +80,19 @@ impl Transfers {
         (peer, region): (NodeId, Region),
         rows: &mut impl Versions,
         work: Option<Work>,
-    ) -> Result<Option<Turn>, TransferError> {
+    ) -> Result<Option<LinePlace>, TransferError> {
         let loans = self.borrowed(peer, rows);
         let is_new = |(_, dot, _): &(_, Dot, _)| !self.core.replica.has(region, *dot);
         if !loans.iter().any(is_new) {
             return Ok(None);
         }
         // A value that is being written into always differs by the patch that is on its way.
-        sleep(self.core.timeout / 10).await;
+        sleep(timeouts::node::patch_in_flight(self.core.timeout)).await;
         let lent = loans.iter().map(|(row, ..)| row.clone());
-        let mut turn = self.lines.enter(region, lent);
-        turn.wait().await;
+        let mut place = self.lines.enter(region, lent);
+        place.wait().await;
         self.fetch_loans(region, rows, loans, (work, false)).await?;
-        Ok(Some(turn))
+        Ok(Some(place))
     }
 
     /// Fetches lent texts into blobs. Unless `all` are wanted, those of versions that are known here stay lent: applying
@@ -166,7 +167,7 @@ impl Transfers {
             .try_reserve_exact(loan.len)
             .map_err(|_| Fault::NoMemory)?;
         let mut parts = std::pin::pin!(borrowed.parts());
-        let ahead = WINDOW * self.core.replica.pages().sizes().part;
+        let ahead = WINDOW * borrowed.part_bytes;
         let mut asked_ms = self.core.env.uptime_ms();
         while let Some(part) = parts.next().await {
             if loan.len - message.len() > ahead {
@@ -181,15 +182,16 @@ impl Transfers {
         Ok((share.attach(message), asked_ms))
     }
 
-    fn borrow(&self, peer: NodeId, loan: Loan) -> Borrowed<'_> {
+    fn borrow(&self, peer: NodeId, loan: Loan) -> Borrowed {
+        let limit = timeouts::node::loan_part(self.core.timeout);
         Borrowed {
-            transfers: self,
-            peer,
+            source: PartReader::new(&self.core.env, peer, limit).open(loan.number),
             loan,
+            part_bytes: self.core.replica.pages().sizes().part,
         }
     }
 
-    fn borrowed(&self, peer: NodeId, rows: &mut impl Versions) -> Vec<(Bytes, Dot, Borrowed<'_>)> {
+    fn borrowed(&self, peer: NodeId, rows: &mut impl Versions) -> Vec<(Bytes, Dot, Borrowed)> {
         let mut loans = Vec::new();
         for (row, dot, text) in rows.texts() {
             for piece in text.pieces() {
@@ -205,7 +207,7 @@ impl Transfers {
         &self,
         region: Region,
         rows: &mut impl Versions,
-        loans: Vec<(Bytes, Dot, Borrowed<'_>)>,
+        loans: Vec<(Bytes, Dot, Borrowed)>,
         (work, all): (Option<Work>, bool),
     ) -> Result<(), TransferError> {
         let mut fetched = BTreeMap::new();
@@ -228,7 +230,7 @@ impl Transfers {
     async fn fetch_blob(
         &self,
         region: Region,
-        borrowed: &Borrowed<'_>,
+        borrowed: &Borrowed,
         work: Option<Work>,
     ) -> Result<Text, TransferError> {
         let (env, progress) = (&*self.core.env, &self.core.progress);
@@ -239,46 +241,31 @@ impl Transfers {
         while let Some(part) = parts.next().await {
             let part = part?;
             // Waiting for the lender is no progress; waiting for the disk is.
-            let _under_way = progress.begin(region);
+            let _in_progress = progress.begin(region);
             if let Some(work) = work {
                 self.core.throttle.take_rows(work, 0, part.len()).await;
             }
             let written = blocking(env, move || blob.write(&part).map(|()| blob)).await;
             blob = written.ok_or(TransferError::Broken)??;
         }
-        let _under_way = progress.begin(region);
+        let _in_progress = progress.begin(region);
         let finished = blocking(env, move || blob.finish()).await;
         Ok(finished.ok_or(TransferError::Broken)??)
     }
 }
 
-impl Borrowed<'_> {
+impl Borrowed {
     fn parts(&self) -> impl Stream<Item = Result<Bytes, TransferError>> {
-        let part = self.transfers.core.replica.pages().sizes().part;
-        let ranges = stream::iter(parts_of(0..self.loan.len, part));
+        let ranges = stream::iter(parts_of(0..self.loan.len, self.part_bytes));
         ranges.map(|range| self.part(range)).buffered(WINDOW)
     }
 
-    /// Asks once more if the link broke.
     async fn part(&self, range: Range<usize>) -> Result<Bytes, TransferError> {
-        let (core, len) = (&self.transfers.core, range.len());
-        let request = Request::Read(self.loan.number, range);
-        let asking = async {
-            match core.env.call(self.peer, &request).await {
-                Err(CallError::NoAnswer) => core.env.call(self.peer, &request).await,
-                answer => answer,
-            }
-        };
-        match timeout(core.timeout * PART_TIMEOUTS, asking).await {
-            Ok(Ok(Response::Bytes(bytes))) if bytes.len() == len => Ok(bytes),
+        let len = range.len();
+        let request = move |number| FetchRequest::Read(number, range);
+        match self.source.next(request).await {
+            Ok(Response::Bytes(bytes)) if bytes.len() == len => Ok(bytes),
             _ => Err(TransferError::Broken),
         }
-    }
-}
-
-impl Drop for Borrowed<'_> {
-    fn drop(&mut self) {
-        let enough = Request::Enough(self.loan.number);
-        drop(self.transfers.core.env.call(self.peer, &enough));
     }
 }

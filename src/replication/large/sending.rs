@@ -6,28 +6,20 @@
 //! ```
 //!
 //! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
-//! sender no memory. Each part is a sign of [progress](super::under_way). A transfer that fails is a message that was lost.
+//! sender no memory. Each part is a sign of [progress](super::progress). A transfer that fails is a message that was lost.
 //!
-//! A node that was removed is sent everything whole. This file is the sending side, [`fetch`] the receiving one.
-
-mod fetch;
-mod lines;
-mod loans;
+//! A node that was removed is sent everything whole. This file is the sending side, [`receiving`](super::receiving) the receiving one.
 
 use std::ops::Range;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use tokio::time::Instant;
 
-pub use self::fetch::{TransferError, Versions};
-pub use self::lines::{Lines, Turn};
-use self::loans::{Lent, Loans, chain};
-use super::CoordinatorCore;
-use super::turnstile::Turnstile;
+use super::loans::{Lent, chain};
+use super::{Transfers, Versions};
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts;
 use crate::causality::Text;
 use crate::causality::cell::texts_of;
 use crate::causality::text::{LargeText, Loan};
@@ -36,39 +28,18 @@ use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::text::load_open;
 use crate::model::{Delta, Fault, KeySet};
-use crate::peer::{PeerRefusal, Request, Response};
-
-/// For how many timeouts a loan is kept that nobody reads, and for how long while its region is busy.
-const IDLE: (u32, Duration) = (10, Duration::from_secs(600));
+use crate::peer::response::refused;
+use crate::peer::{LargeRequest, PeerRefusal, Request, Response};
 
 type Call = BoxFuture<'static, Result<Response, CallError>>;
 
-/// Lends and fetches what is large.
-pub struct Transfers {
-    core: Arc<CoordinatorCore>,
-    loans: Loans,
-    /// Where changes wait behind large ones.
-    pub lines: Arc<Lines>,
-    /// Under `maxmemory`, lent deltas pass here: they cannot be refused, and come from all peers at once.
-    pub turnstile: Turnstile,
-}
-
 /// The loan of a forwarded command. It ends when this is dropped: nobody waits for the command any more.
-pub(super) struct LentCommand<'a> {
+pub(in crate::replication) struct LentCommand<'a> {
     transfers: &'a Transfers,
     number: u64,
 }
 
 impl Transfers {
-    pub(super) fn new(core: &Arc<CoordinatorCore>) -> Arc<Transfers> {
-        Arc::new(Transfers {
-            core: core.clone(),
-            loans: Loans::default(),
-            lines: Arc::default(),
-            turnstile: Turnstile::new(core.timeout * 4),
-        })
-    }
-
     /// Whether a delta takes a peer much longer than a small one does.
     pub fn is_large(&self, delta: &Delta) -> bool {
         delta.weight() > self.message_bytes() || has_open(delta)
@@ -102,7 +73,7 @@ impl Transfers {
     }
 
     /// Forwards a command. Its answer may have to be [fetched](Transfers::fetch_answer).
-    pub(super) fn forward(
+    pub(in crate::replication) fn forward(
         &self,
         peer: NodeId,
         region: Region,
@@ -135,7 +106,7 @@ impl Transfers {
             _ => Ok(()),
         };
         if let Err(fault) = lent {
-            return Response::Refused(PeerRefusal::failed(fault));
+            return refused(fault);
         }
         if answer.weight() <= self.message_bytes() || !self.lends_to(peer) {
             return answer;
@@ -150,41 +121,46 @@ impl Transfers {
 
     /// Answers a peer that fetches a range of a loan.
     pub async fn read(&self, number: u64, range: Range<usize>) -> Response {
-        let Some(Lent { text, region, .. }) = self.loans.to_read(number) else {
+        let Some(Lent { text, region }) = self.loans.touch(number) else {
             return Response::Refused(PeerRefusal::LoanEnded);
         };
         region.inspect(|region| self.core.progress.advance(*region));
         metrics::TRANSFER_BYTES.add(range.len() as u64);
         match blocking(&*self.core.env, move || text.read(range)).await {
             Some(Ok(bytes)) => Response::Bytes(bytes),
-            Some(Err(why)) => Response::Refused(PeerRefusal::failed(why)),
+            Some(Err(why)) => refused(why),
             None => Response::Refused(PeerRefusal::Stopping),
         }
     }
 
     /// All bytes of a loan, for an observer.
     pub fn lent(&self, loan: Loan) -> Option<Bytes> {
-        load_open(&self.loans.to_read(loan.number)?.text).ok()
+        load_open(&self.loans.touch(loan.number)?.text).ok()
     }
 
     /// The peer needs no more of a loan.
     pub fn end(&self, number: u64) {
-        if let Some(text) = self.loans.end(number) {
+        // The entry stays, since it records when the loan was last read.
+        if let Some(text) = self
+            .loans
+            .with(number, |lent| std::mem::take(&mut lent.text))
+        {
             // Giving back hundreds of megabytes takes the kernel a while.
-            drop(self.core.env.block(Box::new(move || drop(text))));
+            self.core.env.drop_aside(text);
         }
     }
 
     /// Forgets loans that nobody reads. To be called now and then.
     pub fn forget_idle(&self) {
         let timeout = self.core.timeout;
-        self.loans.retain(|Lent { region, used, text }| {
+        self.loans.retain(|Lent { region, text }, idle| {
             // Its receiver may be waiting in line.
             let is_busy = || region.is_some() && self.core.progress.later(*region).is_some();
-            match used.elapsed() {
-                idle if text.is_empty() => idle < timeout,
-                idle => idle < timeout * IDLE.0 || idle < IDLE.1 && is_busy(),
+            if text.is_empty() {
+                return idle < timeout;
             }
+            idle < timeouts::node::idle_loan(timeout)
+                || idle < timeouts::node::IDLE_LOAN_IN_BUSY_REGION && is_busy()
         });
     }
 
@@ -196,12 +172,12 @@ impl Transfers {
             return (ready(Err(CallError::NotSent)).boxed(), None);
         };
         let keys = request.keys().map(KeySet::bounded);
-        let lent = Request::Lent { loan, region, keys };
+        let lent = Request::Large(LargeRequest::Lent { loan, region, keys });
         (self.core.env.call(peer, &lent), Some(loan))
     }
 
     /// Replaces the open pieces of texts by loans, or by their bytes for a peer that cannot fetch any.
-    pub(super) fn lend_texts<'a>(
+    pub(in crate::replication) fn lend_texts<'a>(
         &self,
         peer: NodeId,
         region: Option<Region>,
@@ -224,7 +200,9 @@ impl Transfers {
 
     /// The number is random, so that a peer that asks for a loan from before a restart does not get another one.
     fn lend(&self, text: Text, region: Option<Region>) -> Option<Loan> {
-        self.loans.lend(self.core.env.random(), text, region)
+        let (number, len) = (self.core.env.random(), text.len());
+        let is_lent = self.loans.insert(number, Lent { text, region });
+        is_lent.then_some(Loan { number, len })
     }
 
     /// Counts bytes as in flight that were encoded here.
@@ -247,7 +225,7 @@ impl Transfers {
 impl LentCommand<'_> {
     /// When the peer last fetched a part of it.
     pub fn last_read(&self) -> Option<Instant> {
-        self.transfers.loans.used(self.number)
+        self.transfers.loans.last_used(self.number)
     }
 }
 

@@ -1,0 +1,52 @@
+//! Handles [`ClientRequest`]: channels, cached keys, scripts and users.
+
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+
+use super::stored;
+use crate::base::id::NodeId;
+use crate::commands::acl::UserRecord;
+use crate::node::Node;
+use crate::peer::response::{now, refuse};
+use crate::peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> PendingResponse {
+    match request {
+        ClientRequest::Publish(news) => now(Response::Number(node.coordinator.hear(&news) as u64)),
+        ClientRequest::Listening(asked) => now(node.coordinator.listening_here(&asked).into()),
+        ClientRequest::KeyLog(from) => node.coordinator.tracking.clone().answer_poll(from).boxed(),
+        ClientRequest::Scripts(notice) => {
+            let finished = node.coordinator.heed(&notice);
+            now(finished.into_response(&node.coordinator.view.load(), from))
+        }
+        ClientRequest::Users { records, digest } => exchange_users(node, &records, digest),
+    }
+}
+
+/// Takes in a peer's users; answers with all of this node's if they are still others than `theirs`.
+fn exchange_users(
+    node: &Arc<Node>,
+    records: &[UserRecord],
+    theirs: Option<u128>,
+) -> PendingResponse {
+    let Some(access) = node.coordinator.access() else {
+        return refuse(PeerRefusal::NoUsers);
+    };
+    let ticket = access.learn_users(records);
+    let digest = access.all_users().digest();
+    let differs = theirs.is_some_and(|theirs| theirs != digest);
+    let response = Response::Users {
+        records: if differs {
+            access.all_users().records()
+        } else {
+            Vec::new()
+        },
+        digest,
+    };
+    match ticket {
+        Ok(Some(ticket)) => stored(node, ticket, response),
+        // The users are in effect in memory even while the store refuses writes.
+        _ => now(response),
+    }
+}

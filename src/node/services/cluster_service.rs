@@ -1,0 +1,78 @@
+//! Handles [`ClusterRequest`]: pings, membership and the state of this node.
+
+use std::sync::Arc;
+
+use crate::base::id::{NodeId, Partition, Term};
+use crate::cluster::Digest;
+use crate::node::Node;
+use crate::peer::response::now;
+use crate::peer::{ClusterRequest, Leased, PendingResponse, Response};
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClusterRequest) -> PendingResponse {
+    match request {
+        ClusterRequest::Ping {
+            digest,
+            health,
+            sees_you,
+            outlook,
+            leases,
+        } => {
+            node.liveness.note_ping(from, health, sees_you);
+            if let Some(outlook) = outlook {
+                node.gossip.note_outlook(from, outlook, &digest);
+            }
+            if node
+                .coordinator
+                .view
+                .load()
+                .nodes
+                .get(&from)
+                .is_some_and(|standing| !standing.live)
+            {
+                // As long as only one of two takes the other for live, both may coordinate.
+                node.env.spawn(Box::pin(node.gossip.clone().ping(from)));
+            }
+            node.members.refresh(false);
+            now(pong(node, give_leases(node, from, &digest, &leases)))
+        }
+        ClusterRequest::Members(theirs) => {
+            node.members.learn(&theirs);
+            let mut members = node.members.membership();
+            // The peer may be about to admit a new node.
+            node.layout.found(&mut members);
+            now(Response::Members(members))
+        }
+        ClusterRequest::Probe {
+            node: about,
+            incarnation,
+        } => now(Response::LastContact(
+            node.gossip.last_contact_ms(about, incarnation),
+        )),
+        ClusterRequest::Fill { is_urgent } => {
+            now(Response::Fill(node.evictor.answer(from, is_urgent)))
+        }
+        ClusterRequest::Describe => now(node.description().into()),
+    }
+}
+
+/// The answer to a ping; with this node's outlook if the peer `can` read that.
+pub(super) fn pong(node: &Node, leased: Option<Leased>) -> Response {
+    Response::Pong {
+        digest: node.members.digest(),
+        health: node.health(),
+        now_ms: node.env.now_ms(),
+        outlook: node.gossip.outlook(),
+        leased,
+    }
+}
+
+/// Gives read leases to a peer that knows the same members, in the same lives, and the same layouts.
+fn give_leases(
+    node: &Node,
+    holder: NodeId,
+    theirs: &Digest,
+    terms: &[(Partition, Term)],
+) -> Option<Leased> {
+    let gives = !terms.is_empty() && node.health().votes && *theirs == node.members.digest();
+    gives.then(|| node.coordinator.given_leases.give(holder, terms))
+}

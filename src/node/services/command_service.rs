@@ -1,0 +1,168 @@
+//! Handles [`CommandRequest`]: forwarded commands, scans and blocked clients.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::FutureExt;
+use tokio::time::Instant;
+
+use crate::base::id::{Db, NodeId, Region};
+use crate::base::kind::Kind;
+use crate::cluster::CLEAR_DOTS;
+use crate::commands::Spec;
+use crate::node::Node;
+use crate::peer::response::{now, refuse, refused};
+use crate::peer::{CommandRequest, IdempotencyId, PeerRefusal, PendingResponse, Response};
+use crate::replication::key_by_key::element_export;
+use crate::replication::step::StepState;
+use crate::replication::trace::{Trace, fold};
+use crate::replication::{Finished, Started, Task, former_scripts};
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) -> PendingResponse {
+    match request {
+        CommandRequest::FailoverLog(update) => now(former_scripts::answer_failover(&update)),
+        CommandRequest::IdempotencyId(_)
+        | CommandRequest::Execute {
+            idempotency_id: Some(IdempotencyId { again: true, .. }),
+            ..
+        } => now(former_scripts::answer_resent()),
+        CommandRequest::Execute { until_ms, .. } | CommandRequest::Clear { until_ms, .. }
+            if is_too_late(node, until_ms) =>
+        {
+            refuse(PeerRefusal::TooLate)
+        }
+        CommandRequest::Execute {
+            hops,
+            db,
+            quorum,
+            args,
+            idempotency_id,
+            until_ms,
+            step,
+        } => {
+            let answer = match find_command(node, db, &args) {
+                Some(spec) => {
+                    let task = Task {
+                        hops: hops.max(1),
+                        step: StepState::of(step),
+                        idempotency_id,
+                        until_ms,
+                        ..Task::new(spec, args.into_iter().collect(), db, quorum)
+                    };
+                    execute(node, from, task)
+                }
+                None => refuse(PeerRefusal::UnknownCommand),
+            };
+            node.answer_late(node.coordinator.after_lines(from, answer))
+        }
+        CommandRequest::Scan {
+            region,
+            from,
+            count,
+            of,
+        } => scan(node, region, from, count, of),
+        CommandRequest::Tally(regions) => {
+            let coordinator = node.coordinator.clone();
+            async move {
+                coordinator
+                    .tally_here(&regions)
+                    .await
+                    .map_or_else(refused, Response::Tally)
+            }
+            .boxed()
+        }
+        CommandRequest::Clear { regions, until_ms } => {
+            let coordinator = node.coordinator.clone();
+            async move {
+                match coordinator.clear_here(&regions, until_ms).await {
+                    Ok(dots) if coordinator.view.load().can(from, CLEAR_DOTS) => {
+                        Response::Cleared(dots)
+                    }
+                    cleared => cleared.map_or_else(refused, |_| Response::Done),
+                }
+            }
+            .boxed()
+        }
+        CommandRequest::Await(awaited) => {
+            let turn = node
+                .coordinator
+                .waiters
+                .queues()
+                .enter((from, awaited.waiter), awaited);
+            let lost = || Response::Refused(PeerRefusal::PlaceLost);
+            async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
+        }
+        CommandRequest::Leave(waiter) => {
+            node.coordinator.waiters.queues().leave((from, waiter));
+            now(Response::Done)
+        }
+    }
+}
+
+/// Whether what was asked may not be begun any more: it waited in a buffer, or this process
+/// stood still, and the sender has told its client that the outcome is unknown.
+fn is_too_late(node: &Node, until_ms: Option<u64>) -> bool {
+    until_ms.is_some_and(|until_ms| until_ms < node.env.uptime_ms())
+}
+
+/// Looks up a forwarded command. Returns `None` if its name, arity or database is invalid on this node.
+fn find_command(node: &Node, db: Db, args: &[Bytes]) -> Option<&'static Spec> {
+    let name = args.first().map(|name| &name[..]).unwrap_or_default();
+    let found = element_export::internal(name).or_else(|| crate::commands::resolve(args).ok());
+    found.filter(|spec| {
+        spec.allows(args.len()) && (db == Db::OWN || u16::from(db.0) < node.options.databases)
+    })
+}
+
+/// Runs a forwarded command as its coordinator.
+fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
+    let coordinator = node.coordinator.clone();
+    if task.quorum.trace {
+        let trace = Trace::begin();
+        let (started, ()) = trace.around(|| (coordinator.start(task), ()));
+        return async move {
+            let (finished, steps) = coordinator.explained(&trace, started).await;
+            let reply = fold(finished.reply, steps);
+            Finished { reply, ..finished }.into_response(&coordinator.view.load(), from)
+        }
+        .boxed();
+    }
+    match coordinator.start(task) {
+        Started::Done(finished) => now(coordinator.long_replies.answer(from, finished)),
+        Started::Committed(finished, ticket) => async move {
+            coordinator
+                .long_replies
+                .answer(from, coordinator.committed(finished, ticket).await)
+        }
+        .boxed(),
+        Started::Later(later) | Started::Replicating(later) => {
+            let began = Instant::now();
+            async move {
+                let finished = later.await;
+                coordinator.note(began.elapsed(), &finished.reply);
+                coordinator.long_replies.answer(from, finished)
+            }
+            .boxed()
+        }
+    }
+}
+
+fn scan(
+    node: &Arc<Node>,
+    region: Region,
+    from: u64,
+    count: u32,
+    of: Option<Kind>,
+) -> PendingResponse {
+    if !node.replica().knows(region) {
+        return refuse(PeerRefusal::NoSuchRegion(region));
+    }
+    let coordinator = node.coordinator.clone();
+    async move {
+        match coordinator.page_here(region, from, count, of).await {
+            Ok((keys, next)) => Response::Keys { keys, next },
+            Err(why) => refused(why),
+        }
+    }
+    .boxed()
+}

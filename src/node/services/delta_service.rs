@@ -1,0 +1,153 @@
+//! Handles [`DeltaRequest`]: applies deltas, and acknowledges them once they are stored.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::FutureExt;
+use tokio::time::Instant;
+
+use super::{batches, stored};
+use crate::base::id::{NodeId, Partition, Region, Term};
+use crate::model::Fault;
+use crate::node::Node;
+use crate::peer::{DeltaRequest, PeerRefusal, PendingResponse, Request, Response};
+use crate::replica::Applied;
+use crate::replication::large::deltas;
+use crate::storage::Ticket;
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> PendingResponse {
+    match request {
+        DeltaRequest::Apply { .. } | DeltaRequest::Keep { .. } => {
+            deltas::receive(node, from, Request::Delta(request))
+        }
+        DeltaRequest::Changes(batch) => batches::receive_batch(node, from, &batch),
+        DeltaRequest::Delayed(number) => batches::answer_delayed(node, number),
+        DeltaRequest::Has {
+            region,
+            dot,
+            synced,
+        } => {
+            let coordinator = node.coordinator.clone();
+            async move {
+                let limit = Instant::now() + coordinator.timeout;
+                let replica = &coordinator.replica;
+                let has = replica.has(region, dot)
+                    && replica
+                        .committer()
+                        .wait(replica.submitted(region))
+                        .await
+                        .is_ok()
+                    && (!synced || coordinator.synced(limit).await);
+                if has {
+                    Response::Done
+                } else {
+                    Response::Refused(PeerRefusal::DotMissing)
+                }
+            }
+            .boxed()
+        }
+    }
+}
+
+/// A delta that is applied, and what its answer waits for.
+pub(super) struct Unanswered {
+    pub response: Response,
+    pub ticket: Ticket,
+    region: Region,
+    /// Rows of which an earlier change did not arrive.
+    missing: Vec<Bytes>,
+    /// Its term, if a read lease forbids to acknowledge it yet.
+    forbidden: Option<Term>,
+}
+
+impl Unanswered {
+    pub fn needs_only_its_commit(&self) -> bool {
+        self.missing.is_empty() && self.forbidden.is_none()
+    }
+}
+
+/// Applies a delta whatever its term, and keeps it as a hint if it is for an owner that is away.
+pub(super) fn apply_delta(
+    node: &Node,
+    request: &Request,
+    now_ms: u64,
+) -> Result<Unanswered, Fault> {
+    let applied = match request {
+        Request::Delta(DeltaRequest::Apply {
+            delta, conditional, ..
+        }) => node.replica().apply(delta, now_ms, *conditional),
+        Request::Delta(DeltaRequest::Keep {
+            owner,
+            delta,
+            conditional,
+        }) => node.replica().keep(*owner, delta, now_ms, *conditional),
+        _ => Err(no_delta()),
+    };
+    judge(node, request, applied?)
+}
+
+/// The answer to a delta that was applied. If its coordinator was deposed or had not seen all versions, it reports that
+/// instead of a plain acknowledgement.
+pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<Unanswered, Fault> {
+    let (replica, delta) = (node.replica(), request.delta().ok_or_else(no_delta)?);
+    let (term, exact) = match request {
+        Request::Delta(DeltaRequest::Apply { term, exact, .. }) => (*term, *exact),
+        _ => (None, false),
+    };
+    let (coordinator, region) = (&node.coordinator, delta.region);
+    if let Some(term) = term.filter(|_| exact) {
+        coordinator.note_written(delta, term);
+    }
+    let later = term.and_then(|term| later_than(node, region.partition, term));
+    let is_leased = |term: &Term| coordinator.given_leases.forbids(region.partition, *term);
+    Ok(Unanswered {
+        response: match later {
+            Some(later) => Response::Deposed(later),
+            None if applied.conflict => Response::Conflict,
+            None if replica.identity().is_amnesiac() => Response::NonVoting,
+            None => Response::Done,
+        },
+        ticket: applied.ticket,
+        region,
+        missing: node.missed_updates.note(delta, applied.missed_updates),
+        forbidden: term.filter(|_| later.is_none()).filter(is_leased),
+    })
+}
+
+/// Adopts the term of a delta, or answers a later one. Call it after the delta was applied: a coordinator that is
+/// granted a later term from then on will read it.
+fn later_than(node: &Node, partition: Partition, term: Term) -> Option<Term> {
+    let known = node.replica().terms().latest(partition);
+    if term > known {
+        // The coordinator has stored its term, and will send it again if storing fails here.
+        let _ = node.replica().terms().adopt(partition, term);
+    }
+    (term < known).then_some(known)
+}
+
+/// Acknowledges a delta once it is stored, whatever it shows to be missing was fetched from the sender, and no other
+/// node reads under a lease.
+pub(super) fn acknowledge(node: &Arc<Node>, from: NodeId, applied: Unanswered) -> PendingResponse {
+    if applied.needs_only_its_commit() {
+        return stored(node, applied.ticket, applied.response);
+    }
+    let node = node.clone();
+    async move {
+        let region = applied.region;
+        let is_whole = node.clone().fill(from, region, applied.missing).await;
+        if let Some(term) = applied.forbidden {
+            let leases = &node.coordinator.given_leases;
+            leases.outlast(&[(region.partition, term)]).await;
+        }
+        let done = match applied.response {
+            Response::Done if !is_whole => Response::NonVoting,
+            done => done,
+        };
+        stored(&node, node.replica().submitted(region), done).await
+    }
+    .boxed()
+}
+
+fn no_delta() -> Fault {
+    Fault::Store("that is no delta".into())
+}

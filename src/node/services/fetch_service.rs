@@ -1,0 +1,65 @@
+//! Handles [`FetchRequest`]: returns parts of long replies, loans, feeds and backups.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+
+use super::respond_blocking;
+use crate::base::id::NodeId;
+use crate::commands::dynamo::operate::names_backup;
+use crate::node::Node;
+use crate::node::backup::{read_catalog, read_frame};
+use crate::peer::response::{now, refuse, refused};
+use crate::peer::{FetchRequest, PeerRefusal, PendingResponse, Response};
+use crate::replication::export;
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> PendingResponse {
+    match request {
+        FetchRequest::Part(number) => {
+            let coordinator = node.coordinator.clone();
+            async move { coordinator.long_replies.next_part(from, number).await }.boxed()
+        }
+        FetchRequest::Read(number, range) => {
+            let transfers = node.coordinator.transfers.clone();
+            async move { transfers.read(number, range).await }.boxed()
+        }
+        FetchRequest::Enough(number) => {
+            node.coordinator.long_replies.forget(number);
+            node.coordinator.transfers.end(number);
+            now(Response::Done)
+        }
+        FetchRequest::Feed { number, step } => {
+            let coordinator = node.coordinator.clone();
+            async move {
+                let reply = export::run_feed_step(&coordinator, number, step).await;
+                reply.map_or_else(refused, Response::from)
+            }
+            .boxed()
+        }
+        FetchRequest::Backup {
+            name,
+            number,
+            place,
+        } => read_of_backup(node, name, move |root, name| {
+            read_frame(&root.join(name), number, place).map(Response::Backup)
+        }),
+        FetchRequest::BackupCatalog(name) => read_of_backup(node, name, |root, name| {
+            read_catalog(root, name).map(|entry| Response::BackupCatalog(Box::new(entry)))
+        }),
+    }
+}
+
+/// Answers with what `read` finds, given the directory of all backups and the name of one.
+fn read_of_backup(
+    node: &Arc<Node>,
+    name: String,
+    read: impl FnOnce(&Path, &str) -> io::Result<Response> + Send + 'static,
+) -> PendingResponse {
+    if !names_backup(name.as_bytes()) {
+        return refuse(PeerRefusal::BadBackupName);
+    }
+    let root = node.options.backups.clone();
+    respond_blocking(node, move || read(&root, &name))
+}

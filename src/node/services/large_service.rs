@@ -1,0 +1,22 @@
+//! Handles [`LargeRequest`]: lent requests and reports of progress.
+
+use std::sync::Arc;
+
+use crate::base::id::NodeId;
+use crate::node::Node;
+use crate::peer::response::now;
+use crate::peer::{LargeRequest, PendingResponse, Response};
+use crate::replication::large::inbound;
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: LargeRequest) -> PendingResponse {
+    match request {
+        LargeRequest::Lent { loan, region, keys } => {
+            inbound::answer_lent(node, from, loan, region, keys)
+        }
+        LargeRequest::Progress(regions) => {
+            let known = regions.into_iter().filter(|it| node.replica().knows(*it));
+            node.coordinator.progress.note_remote(known);
+            now(Response::Done)
+        }
+    }
+}

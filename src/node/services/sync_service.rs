@@ -1,0 +1,117 @@
+//! Handles [`SyncRequest`]: compares this replica with a peer's.
+
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+
+use super::{respond_blocking, rows};
+use crate::base::id::{NodeId, Region};
+use crate::env::blocking;
+use crate::node::Node;
+use crate::peer::response::{now, refuse, refused};
+use crate::peer::{PeerRefusal, PendingResponse, Response, SyncRequest};
+use crate::replica::{Described, rows_said};
+use crate::replication::repair::throttle::{Work, to_read};
+
+pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> PendingResponse {
+    match request {
+        SyncRequest::Row { region, .. }
+        | SyncRequest::Snapshot(region)
+        | SyncRequest::Compare { region, .. }
+        | SyncRequest::Held { region, .. }
+            if !node.replica().knows(region) =>
+        {
+            refuse(PeerRefusal::NoSuchRegion(region))
+        }
+        SyncRequest::Row { region, row, dots } => rows::answer_row(node, from, region, &row, &dots),
+        SyncRequest::Rows(questions) => rows::answer_rows(node, &questions),
+        SyncRequest::Roots(partitions) => {
+            let all = partitions
+                .iter()
+                .flat_map(|p| node.replica().digests(node.options.databases, *p));
+            now(Response::Roots {
+                regions: all.collect(),
+                votes: node.health().votes,
+            })
+        }
+        SyncRequest::Snapshot(region) => snapshot(node, region),
+        SyncRequest::Leaves { region, branches } => {
+            let leaves = branches
+                .iter()
+                .flat_map(|branch| node.replica().leaves(region, usize::from(*branch)));
+            now(Response::Leaves(leaves.collect()))
+        }
+        SyncRequest::Compare {
+            region,
+            key_ranges,
+            catch_up,
+        } => compare(node, (from, region), key_ranges, Work::of(catch_up)),
+        SyncRequest::Held {
+            region,
+            leaves,
+            from,
+            due,
+        } => {
+            let replica = node.replica().clone();
+            respond_blocking(node, move || {
+                replica
+                    .held(region, &leaves, &from, &due)
+                    .map(Response::Held)
+            })
+        }
+        SyncRequest::Incarnation(region) => {
+            now(Response::Number(node.replica().incarnation(region)))
+        }
+        SyncRequest::Pull(region) => node.handoff.clone().pull(from, region).boxed(),
+    }
+}
+
+fn snapshot(node: &Node, region: Region) -> PendingResponse {
+    let committer = node.replica().committer().clone();
+    match node.replica().snapshot(region) {
+        Ok((snapshot, ticket)) => async move {
+            // Rows are read from the store later: it must have all that this clock says.
+            match committer.wait(ticket).await {
+                Ok(()) => Response::Snapshot(snapshot),
+                Err(error) => refused(error),
+            }
+        }
+        .boxed(),
+        Err(fault) => now(refused(fault)),
+    }
+}
+
+/// Compares key ranges for a peer's sync, throttled as background work on this node too.
+fn compare(
+    node: &Arc<Node>,
+    (from, region): (NodeId, Region),
+    key_ranges: Vec<Described>,
+    work: Work,
+) -> PendingResponse {
+    let node = node.clone();
+    async move {
+        let replica = node.replica().clone();
+        let read = to_read(rows_said(&key_ranges));
+        let permit = node.coordinator.throttle.permit(work).await;
+        let page = node.coordinator.throttle.page(work);
+        let compare = move || replica.compare(region, &key_ranges, page);
+        let found = blocking(&*node.env, compare).await;
+        match found {
+            Some(Ok(found)) => {
+                let (rows, bytes) = found.weight();
+                let throttle = &node.coordinator.throttle;
+                let bytes = bytes + read;
+                permit.moved(rows, bytes);
+                // The peer's request has a timeout, so the throttle's wait is bounded.
+                throttle
+                    .take_rows_within(work, rows, bytes, node.options.peer_timeout)
+                    .await;
+                let transfers = &node.coordinator.transfers;
+                transfers.to_answer(from, Some(region), Response::Compared(found))
+            }
+            Some(Err(fault)) => refused(fault),
+            None => Response::Refused(PeerRefusal::Stopping),
+        }
+    }
+    .boxed()
+}

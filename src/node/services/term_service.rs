@@ -1,0 +1,52 @@
+//! Handles [`TermRequest`]: grants terms, and reports the writes of earlier ones.
+
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+
+use super::stored;
+use crate::base::id::{Partition, Term};
+use crate::node::Node;
+use crate::peer::response::{now, refused};
+use crate::peer::{PeerRefusal, PendingResponse, Response, TermRequest};
+
+pub(super) fn answer(node: &Arc<Node>, request: TermRequest) -> PendingResponse {
+    match request {
+        TermRequest::Claim(claims) => grant(node, &claims),
+        TermRequest::Written { region, dots } => {
+            let terms = node.coordinator.written_under(region, &dots);
+            now(terms.map_or_else(
+                || Response::Refused(PeerRefusal::TermsForgotten),
+                Response::Terms,
+            ))
+        }
+        TermRequest::Writing(partitions) => now(Response::Terms(
+            node.coordinator.terms.with_slow_writes(&partitions),
+        )),
+    }
+}
+
+/// Grants terms unless later ones are known, once no read lease forbids it. A node that may have forgotten a grant, or what
+/// was acknowledged, grants nothing that counts.
+fn grant(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
+    match node.replica().terms().grant(claims) {
+        Ok((_, ticket)) if node.replica().identity().is_amnesiac() => {
+            stored(node, ticket, Response::NonVoting)
+        }
+        Ok((terms, ticket)) => {
+            let leases = node.coordinator.given_leases.clone();
+            let mut forbidden = terms.clone();
+            forbidden.retain(|(partition, term)| leases.forbids(*partition, *term));
+            let granted = stored(node, ticket, Response::Terms(terms));
+            if forbidden.is_empty() {
+                return granted;
+            }
+            async move {
+                leases.outlast(&forbidden).await;
+                granted.await
+            }
+            .boxed()
+        }
+        Err(fault) => now(refused(fault)),
+    }
+}

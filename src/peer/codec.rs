@@ -1,0 +1,237 @@
+//! Encodings that follow from the declaration of a message: its number, then its fields in order.
+//!
+//! [`Codec`] writes integers at their full width. The messages about steps and servers use [`Wire`], which writes varints.
+//! A field that is declared `as` a [`FieldFormat`] departs from the encoding of its type.
+
+use bytes::{BufMut, BytesMut};
+
+use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
+use crate::base::wire::Wire;
+
+/// A message, or one of its fields.
+pub(super) trait Codec: Sized {
+    fn put(&self, out: &mut BytesMut);
+
+    fn read(reader: &mut Reader) -> Decoded<Self>;
+}
+
+/// An enum whose variants are identified by their first byte.
+pub(super) trait Variants: Sized {
+    fn has_number(number: u8) -> bool;
+
+    /// Reads the fields that follow `number`.
+    fn read_variant(number: u8, reader: &mut Reader) -> Decoded<Self>;
+}
+
+/// An encoding for fields of type `T`.
+pub(super) trait FieldFormat<T> {
+    fn put(value: &T, out: &mut BytesMut);
+
+    fn read(reader: &mut Reader) -> Decoded<T>;
+}
+
+/// Implements [`Codec`] from the fields of a struct or an enum, or from two expressions. `Name for Type` declares a
+/// [`FieldFormat`] instead.
+macro_rules! codec {
+    (@call $method:ident $args:tt) => { $crate::peer::codec::Codec::$method $args };
+    (@call $method:ident $args:tt $format:ty) => {
+        <$format as $crate::peer::codec::FieldFormat<_>>::$method $args
+    };
+    (struct $name:ident { $($field:ident $(as $format:ty)?),* }) => {
+        $crate::peer::codec::codec!(
+            $name,
+            |it, out| { $($crate::peer::codec::codec!(@call put(&it.$field, out) $($format)?);)* },
+            |reader| $name { $($field: $crate::peer::codec::codec!(@call read(reader) $($format)?)?),* }
+        );
+    };
+    (enum $name:ident: $label:literal {
+        $($number:literal => $variant:ident
+            $({ $($field:ident $(as $format:ty)?),* })?
+            $(( $($item:ident $(as $item_format:ty)?),* ))?,)*
+    } $(irregular($put:expr, $read:expr) { $($irregular:literal)* })?) => {
+        $crate::peer::codec::codec!(
+            $name,
+            |it, out| match it {
+                $($name::$variant $({ $($field),* })? $(( $($item),* ))? => {
+                    bytes::BufMut::put_u8(out, $number);
+                    $($($crate::peer::codec::codec!(@call put($field, out) $($format)?);)*)?
+                    $($($crate::peer::codec::codec!(@call put($item, out) $($item_format)?);)*)?
+                })*
+                $(irregular => $put(irregular, out),)?
+            },
+            |reader| $crate::peer::codec::Variants::read_variant(reader.u8()?, reader)?
+        );
+
+        impl $crate::peer::codec::Variants for $name {
+            fn has_number(number: u8) -> bool {
+                [$($number,)* $($($irregular,)*)?].contains(&number)
+            }
+
+            fn read_variant(number: u8, reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<Self> {
+                match number {
+                    $($number => Ok($name::$variant
+                        $({ $($field: $crate::peer::codec::codec!(@call read(reader) $($format)?)?),* })?
+                        $(( $($crate::peer::codec::codec!(@call read(reader) $($item_format)?)?),* ))?
+                    ),)*
+                    $($($irregular)|* => $read(number, reader),)?
+                    _ => Err($crate::base::codec::DecodeError::Unknown($label)),
+                }
+            }
+        }
+    };
+    ($format:ident for $type:ty, |$it:ident, $out:ident| $put:expr, |$reader:ident| $read:expr) => {
+        struct $format;
+
+        impl $crate::peer::codec::FieldFormat<$type> for $format {
+            fn put($it: &$type, $out: &mut bytes::BytesMut) {
+                $put
+            }
+
+            fn read($reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<$type> {
+                let value = $read;
+                Ok(value)
+            }
+        }
+    };
+    ($type:ty, |$it:ident, $out:ident| $put:expr, |$reader:ident| $read:expr) => {
+        impl $crate::peer::codec::Codec for $type {
+            fn put(&self, $out: &mut bytes::BytesMut) {
+                let $it = self;
+                $put
+            }
+
+            fn read($reader: &mut $crate::base::codec::Reader) -> $crate::base::codec::Decoded<Self> {
+                let value = $read;
+                Ok(value)
+            }
+        }
+    };
+}
+pub(super) use codec;
+
+/// Declares an enum together with its encoding. Each variant follows its number, and lists its fields in wire order.
+///
+/// `enum Name: Wire` implements [`Wire`]. `enum Name: "label"` implements [`Codec`]; the label appears in the error for an
+/// unknown number. Variants that pack fields into their number or into flags are `irregular`: two functions encode them.
+macro_rules! messages {
+    ($(#[$meta:meta])* $vis:vis enum $name:ident: Wire {
+        $($(#[$doc:meta])* $number:literal => $variant:ident
+            $({ $($(#[$field_doc:meta])* $field:ident: $type:ty),* $(,)? })?,)*
+    }) => {
+        $(#[$meta])*
+        $vis enum $name {
+            $($(#[$doc])* $variant $({ $($(#[$field_doc])* $field: $type),* })?,)*
+        }
+        wire!(enum $name { $($number => $variant { $($($field),*)? },)* });
+    };
+    ($(#[$meta:meta])* $vis:vis enum $name:ident: $label:literal {
+        $($(#[$doc:meta])* $number:literal => $variant:ident
+            $({ $($(#[$field_doc:meta])* $field:ident: $type:ty $(as $format:ty)?),* $(,)? })?
+            $(( $($item:ident: $item_type:ty $(as $item_format:ty)?),* ))?,)*
+    } $(irregular($put:expr, $read:expr) {
+        $($(#[$other_doc:meta])* $($other_number:literal)|+ => $other:ident $fields:tt,)*
+    })?) => {
+        $(#[$meta])*
+        $vis enum $name {
+            $($(#[$doc])* $variant $({ $($(#[$field_doc])* $field: $type),* })? $(( $($item_type),* ))?,)*
+            $($($(#[$other_doc])* $other $fields,)*)?
+        }
+        $crate::peer::codec::codec!(enum $name: $label {
+            $($number => $variant $({ $($field $(as $format)?),* })? $(( $($item $(as $item_format)?),* ))?,)*
+        } $(irregular($put, $read) { $($($other_number)+)* })?);
+    };
+}
+pub(super) use messages;
+
+/// A field that [`Wire`] encodes.
+pub(super) struct Compact;
+
+impl<T: Wire> FieldFormat<T> for Compact {
+    fn put(value: &T, out: &mut BytesMut) {
+        value.encode(out);
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<T> {
+        T::decode(reader)
+    }
+}
+
+/// An optional field at the end of a message. It takes no bytes when it is absent.
+pub(super) struct Trailing;
+
+impl<T: Codec> FieldFormat<Option<T>> for Trailing {
+    fn put(value: &Option<T>, out: &mut BytesMut) {
+        value.iter().for_each(|value| value.put(out));
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<Option<T>> {
+        read_if(reader.remaining() > 0, reader)
+    }
+}
+
+/// Reads a field whose presence is encoded elsewhere.
+pub(super) fn read_if<T: Codec>(is_present: bool, reader: &mut Reader) -> Decoded<Option<T>> {
+    is_present.then(|| T::read(reader)).transpose()
+}
+
+pub(super) fn put_all<T>(out: &mut BytesMut, items: &[T], mut put: impl FnMut(&mut BytesMut, &T)) {
+    put_varint(out, items.len() as u64);
+    items.iter().for_each(|item| put(out, item));
+}
+
+pub(super) fn read_all<T>(
+    reader: &mut Reader,
+    mut read: impl FnMut(&mut Reader) -> Decoded<T>,
+) -> Decoded<Vec<T>> {
+    (0..reader.count()?).map(|_| read(reader)).collect()
+}
+
+impl<T: Codec> Codec for Vec<T> {
+    fn put(&self, out: &mut BytesMut) {
+        put_all(out, self, |out, item| item.put(out));
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<Self> {
+        read_all(reader, T::read)
+    }
+}
+
+impl<T: Codec> Codec for Option<T> {
+    fn put(&self, out: &mut BytesMut) {
+        out.put_u8(self.is_some().into());
+        Trailing::put(self, out);
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<Self> {
+        match reader.u8()? {
+            flag @ (0 | 1) => read_if(flag == 1, reader),
+            _ => Err(DecodeError::Invalid("option")),
+        }
+    }
+}
+
+impl<T: Codec> Codec for Box<T> {
+    fn put(&self, out: &mut BytesMut) {
+        T::put(self, out);
+    }
+
+    fn read(reader: &mut Reader) -> Decoded<Self> {
+        T::read(reader).map(Box::new)
+    }
+}
+
+macro_rules! tuple {
+    ($($at:tt: $type:ident),*) => {
+        impl<$($type: Codec),*> Codec for ($($type),*) {
+            fn put(&self, out: &mut BytesMut) {
+                $(self.$at.put(out);)*
+            }
+
+            fn read(reader: &mut Reader) -> Decoded<Self> {
+                Ok(($($type::read(reader)?),*))
+            }
+        }
+    };
+}
+tuple!(0: A, 1: B);
+tuple!(0: A, 1: B, 2: C);

@@ -1,0 +1,83 @@
+//! Large work: commands, values and replies that take long to process or to send. They must neither delay small commands
+//! nor be mistaken for a failure.
+//!
+//! ```text
+//! client's node        coordinator                               other owners
+//!
+//! sending ── loan ───▶ inbound: fetches the command (receiving)
+//!                      large_commands: writes blobs, waits for keys
+//!                      replica/long_work: runs the command
+//!                      sending ── delta that names loans ──────▶ inbound, deltas: wait in lines,
+//! long_replies ◀─ parts ─ long_replies                           fetch the values (receiving), apply
+//!
+//!            progress: each node reports where it is working, and time limits there are extended
+//! ```
+//!
+//! Loans and long replies are [fetched in parts](super::fetch).
+
+pub mod deltas;
+pub mod inbound;
+mod large_commands;
+mod lines;
+mod loans;
+pub mod long_replies;
+mod progress;
+mod receiving;
+mod sending;
+
+use std::sync::Arc;
+
+pub use self::large_commands::MANY_ARGUMENTS;
+pub(super) use self::large_commands::start_prepared;
+use self::lines::Lines;
+use self::loans::Loans;
+pub use self::progress::{Progress, ProgressGuard};
+pub use self::receiving::{TransferError, Versions};
+use super::CoordinatorCore;
+use super::scripts::running::Runnings;
+use super::turnstile::Turnstile;
+use crate::base::id::Region;
+use crate::base::timeouts;
+use crate::model::KeySet;
+
+/// Lends and fetches what is large.
+pub struct Transfers {
+    core: Arc<CoordinatorCore>,
+    scripts: Runnings,
+    loans: Loans,
+    /// Where changes wait behind large ones.
+    lines: Arc<Lines>,
+    /// Under `maxmemory`, lent deltas pass here: they cannot be refused, and come from all peers at once.
+    turnstile: Turnstile,
+}
+
+impl Transfers {
+    pub(super) fn new(core: &Arc<CoordinatorCore>, scripts: &Runnings) -> Arc<Transfers> {
+        Arc::new(Transfers {
+            core: core.clone(),
+            scripts: scripts.clone(),
+            loans: Loans::default(),
+            lines: Arc::default(),
+            turnstile: Turnstile::new(timeouts::node::lent_delta(core.timeout)),
+        })
+    }
+
+    /// Waits without a thread while long work holds some of these keys. A slow script has its own answer for those who wait.
+    pub async fn await_keys(&self, region: Region, keys: impl FnOnce() -> KeySet) {
+        let long_work = self.core.replica.long_work();
+        if !long_work.holds(region, KeySet::all) {
+            return;
+        }
+        let keys = keys();
+        while long_work.wait(region, &keys).await && self.scripts.holding(region).is_none() {}
+    }
+
+    /// Whether long work holds some of these keys, or a request waits for them.
+    pub fn are_keys_taken(&self, region: Region, keys: &dyn Fn() -> KeySet) -> bool {
+        self.lines.has_waiting(region, keys) || self.core.replica.is_held(region, keys)
+    }
+
+    pub fn turnstile(&self) -> &Turnstile {
+        &self.turnstile
+    }
+}
