@@ -17,7 +17,7 @@ use crate::model::{Fault, View};
 use crate::peer::{FeedPlan, FeedStep};
 use crate::rdb::write::RdbVersion;
 use crate::replica::Tap;
-use crate::replication::fetch::Sources;
+use crate::replication::fetch::SourceTable;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::repair::sync::CatchUpError;
 use crate::replication::step::locks::{Guard, KeyIds, Mode};
@@ -34,7 +34,7 @@ const TAP_BYTES: usize = 256 << 20;
 #[derive(Default)]
 pub struct Feeds {
     gate: Arc<Gate>,
-    open: Sources<Arc<Feed>, MAX_FEEDS>,
+    open: SourceTable<Arc<Feed>, MAX_FEEDS>,
 }
 
 impl Feeds {

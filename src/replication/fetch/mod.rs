@@ -2,10 +2,10 @@
 //!
 //! ```text
 //! reader                                        holder
-//!                    ◀── number ──────────────  Sources::insert
-//! PartReader::next   ─── request for a part ─▶  Sources::touch, reads the part
+//!                    ◀── number ──────────────  SourceTable::insert
+//! PartReader::next   ─── request for a part ─▶  SourceTable::touch, reads the part
 //!                    ◀── part ────────────────  ... until the reader has all parts
-//! drops OpenSource   ─── Enough ─────────────▶  Sources::remove; Sources::retain drops abandoned sources
+//! drops OpenSource   ─── Enough ─────────────▶  SourceTable::remove; SourceTable::retain drops abandoned sources
 //! ```
 //!
 //! The reader sets the pace, so other messages pass between two parts. Numbers are random, so that a request from before a
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-pub(super) use self::sources::Sources;
+pub(super) use self::sources::SourceTable;
 use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::peer::{FetchRequest, PeerRefusal, Request, Response};

@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Up to `MAX` sources by number, each with the time of its last use.
-pub struct Sources<T, const MAX: usize = { usize::MAX }>(Mutex<BTreeMap<u64, (T, Instant)>>);
+pub struct SourceTable<T, const MAX: usize = { usize::MAX }>(Mutex<BTreeMap<u64, (T, Instant)>>);
 
-impl<T, const MAX: usize> Default for Sources<T, MAX> {
+impl<T, const MAX: usize> Default for SourceTable<T, MAX> {
     fn default() -> Self {
-        Sources(Mutex::default())
+        SourceTable(Mutex::default())
     }
 }
 
-impl<T: Clone, const MAX: usize> Sources<T, MAX> {
+impl<T: Clone, const MAX: usize> SourceTable<T, MAX> {
     /// Adds a source. Returns false if the table is full.
     pub fn insert(&self, number: u64, source: T) -> bool {
         let mut all = self.0.lock();
@@ -60,7 +60,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_table_accepts_a_source_after_an_idle_one_is_dropped() {
-        let sources = Sources::<char, 2>::default();
+        let sources = SourceTable::<char, 2>::default();
         assert!(sources.insert(1, 'a') && sources.insert(2, 'b') && !sources.insert(3, 'c'));
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(sources.touch(1), Some('a'));

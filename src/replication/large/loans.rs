@@ -8,13 +8,13 @@ use bytes::Bytes;
 use crate::base::id::Region;
 use crate::causality::Text;
 use crate::causality::text::{TextError, TextSource, lay_over};
-use crate::replication::fetch::Sources;
+use crate::replication::fetch::SourceTable;
 
 /// Most loans at once. Each may keep a deleted value on disk.
 const MOST: usize = 4_096;
 
 /// What is lent, by number.
-pub(super) type Loans = Sources<Lent, MOST>;
+pub(super) type Loans = SourceTable<Lent, MOST>;
 
 #[derive(Clone)]
 pub(super) struct Lent {

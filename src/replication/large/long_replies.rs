@@ -17,7 +17,7 @@ use crate::base::limits::PART_TAKEN_WITHIN;
 use crate::base::timeouts;
 use crate::env::{Env, blocking};
 use crate::peer::{FetchRequest, PeerRefusal, Response};
-use crate::replication::fetch::{OpenSource, PartError, PartReader, Sources};
+use crate::replication::fetch::{OpenSource, PartError, PartReader, SourceTable};
 use crate::replication::{CoordinatorCore, Finished};
 use crate::resp::{Broken, Long, ReadProgress, Reply, ReplyShape};
 
@@ -28,7 +28,7 @@ const PART_BYTES: usize = 256 * 1024;
 pub struct LongReplies {
     core: Arc<CoordinatorCore>,
     transfers: Arc<Transfers>,
-    kept: Sources<Long>,
+    kept: SourceTable<Long>,
 }
 
 impl LongReplies {
@@ -39,7 +39,7 @@ impl LongReplies {
         LongReplies {
             core: core.clone(),
             transfers: transfers.clone(),
-            kept: Sources::default(),
+            kept: SourceTable::default(),
         }
     }
 

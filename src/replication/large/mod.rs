@@ -10,7 +10,7 @@
 //!                      sending ── delta that names loans ──────▶ inbound, deltas: wait in lines,
 //! long_replies ◀─ parts ─ long_replies                           fetch the values (receiving), apply
 //!
-//!            progress: each node reports where it is working, and time limits there are extended
+//!      progress_reports: each node reports where it is working, and time limits there are extended
 //! ```
 //!
 //! Loans and long replies are [fetched in parts](super::fetch).
@@ -21,7 +21,7 @@ mod large_commands;
 mod lines;
 mod loans;
 pub mod long_replies;
-mod progress;
+mod progress_reports;
 mod receiving;
 mod sending;
 
@@ -31,7 +31,7 @@ pub use self::large_commands::MANY_ARGUMENTS;
 pub(super) use self::large_commands::start_prepared;
 use self::lines::Lines;
 use self::loans::Loans;
-pub use self::progress::{Progress, ProgressGuard};
+pub use self::progress_reports::{Progress, ProgressGuard};
 pub use self::receiving::{TransferError, Versions};
 use super::CoordinatorCore;
 use super::scripts::running::Runnings;

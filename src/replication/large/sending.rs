@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A few parts are in flight at a time, so all other messages have their turn in between, and a slow receiver costs the
-//! sender no memory. Each part is a sign of [progress](super::progress). A transfer that fails is a message that was lost.
+//! sender no memory. Each part is a sign of [progress](super::progress_reports). A transfer that fails is a message that was lost.
 //!
 //! A node that was removed is sent everything whole. This file is the sending side, [`receiving`](super::receiving) the receiving one.
 
