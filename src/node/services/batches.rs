@@ -1,0 +1,170 @@
+//! Batches of a coordinator's [stream of changes](crate::replication::change_stream): applied region by region, committed together
+//! and acknowledged with one number.
+//!
+//! A change that has to wait goes on by itself, and its sender asks for its answer apart. It is not sent again: applied a
+//! second time, it would seem to be in conflict with the changes after it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::{FutureExt, Shared};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::delta_service::{acknowledge, judge};
+use super::stored;
+use crate::base::id::NodeId;
+use crate::base::invariant::check;
+use crate::metrics;
+use crate::node::Node;
+use crate::peer::response::refuse;
+use crate::peer::{
+    Acknowledgement, ChangeBatch, DeltaRequest, Exception, PeerRefusal, PendingResponse, Request,
+    Response,
+};
+use crate::replication::large::deltas;
+use crate::storage::Ticket;
+
+/// Changes whose rows are prefetched together.
+const AT_ONCE: usize = 16;
+
+/// A change with its number in its batch.
+type Numbered<'a> = (u32, &'a Request);
+
+/// What has come of a batch so far.
+#[derive(Default)]
+struct BatchOutcome {
+    exceptions: Vec<(u32, Exception)>,
+    /// The commit that the acknowledgement waits for.
+    ticket: Ticket,
+}
+
+/// The answers to delayed changes, until their senders have had time to ask for them.
+#[derive(Default, Clone)]
+pub(in crate::node) struct DelayedAnswers(Arc<Mutex<BTreeMap<u64, Shared<PendingResponse>>>>);
+
+/// Answers [`Request::Changes`].
+pub(super) fn receive_batch(
+    node: &Arc<Node>,
+    from: NodeId,
+    batch: &ChangeBatch,
+) -> PendingResponse {
+    let (began, now_ms) = (Instant::now(), node.env.now_ms());
+    let changes: Vec<Request> = batch.changes().collect();
+    for some in changes.chunks(AT_ONCE) {
+        let deltas = some.iter().filter_map(Request::delta);
+        node.replica().look_at_deltas(deltas);
+    }
+    // Terms are per partition, so only changes of different partitions may change places.
+    let mut sorted: Vec<Numbered> = (0..).zip(&changes).collect();
+    sorted.sort_by_key(|(_, change)| change.region().map(|region| region.partition));
+    let mut outcome = BatchOutcome::default();
+    for run in sorted.chunk_by(|a, b| a.1.region() == b.1.region()) {
+        take_run(node, from, run, now_ms, &mut outcome);
+    }
+    let BatchOutcome {
+        mut exceptions,
+        ticket,
+    } = outcome;
+    exceptions.sort_unstable_by_key(|(number, _)| *number);
+    let count = changes.len() as u32;
+    // The sender takes a change without an exception for stored.
+    check!(
+        exceptions
+            .iter()
+            .map(|(number, _)| *number)
+            .chain([count])
+            .is_sorted_by(|a, b| a < b),
+        "the exceptions of a batch of {count} are {exceptions:?}"
+    );
+    let acknowledgement = Acknowledgement { count, exceptions };
+    let stored = stored(node, ticket, Response::UpTo(acknowledgement));
+    let note = move |_: &Response| {
+        let took = began.elapsed();
+        (0..count).for_each(|_| metrics::REPLICA_DURATION.note(0, took));
+    };
+    stored.inspect(note).boxed()
+}
+
+/// Takes the changes of one region in order. One that is delayed may make those behind it wait as well.
+fn take_run(
+    node: &Arc<Node>,
+    from: NodeId,
+    mut run: &[Numbered],
+    now_ms: u64,
+    outcome: &mut BatchOutcome,
+) {
+    loop {
+        let ready = run.iter().take_while(|it| may_apply_at_once(node, it.1));
+        let (ready, rest) = run.split_at(ready.count());
+        apply_together(node, from, ready, now_ms, outcome);
+        let Some(((number, waits), rest)) = rest.split_first() else {
+            return;
+        };
+        let delayed = delay(node, node.answer(from, Request::clone(waits)));
+        outcome.exceptions.push((*number, delayed));
+        run = rest;
+    }
+}
+
+/// Applies changes of one region under one lock.
+fn apply_together(
+    node: &Arc<Node>,
+    from: NodeId,
+    changes: &[Numbered],
+    now_ms: u64,
+    outcome: &mut BatchOutcome,
+) {
+    let Some(region) = changes.first().and_then(|(_, first)| first.region()) else {
+        return;
+    };
+    let deltas = changes.iter().filter_map(|(_, change)| match change {
+        Request::Delta(DeltaRequest::Apply {
+            delta, conditional, ..
+        }) => Some((delta, *conditional)),
+        _ => None,
+    });
+    let applied = node.replica().apply_all(region, deltas, now_ms);
+    for ((number, change), applied) in changes.iter().zip(applied) {
+        let exception = match applied.and_then(|applied| judge(node, change, applied)) {
+            Ok(applied) if applied.needs_only_its_commit() => {
+                outcome.ticket = applied.ticket.max(outcome.ticket);
+                Exception::of(&applied.response)
+            }
+            Ok(applied) => Some(delay(node, acknowledge(node, from, applied))),
+            Err(_) => Some(Exception::Refused),
+        };
+        outcome.exceptions.extend(exception.map(|it| (*number, it)));
+    }
+}
+
+pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
+    let Request::Delta(DeltaRequest::Apply { delta, .. }) = change else {
+        return false;
+    };
+    let (region, coordinator) = (delta.region, &node.coordinator);
+
+    node.replica().knows(region)
+        && deltas::is_small_and_unblocked(&coordinator.transfers, delta)
+        && coordinator.scripts.running.holding(region).is_none()
+}
+
+fn delay(node: &Node, answer: PendingResponse) -> Exception {
+    let (number, answer) = (node.env.random(), answer.shared());
+    let (all, kept) = (node.delayed.clone(), node.options.peer_timeout);
+    all.0.lock().insert(number, answer.clone());
+    node.env.spawn(Box::pin(async move {
+        answer.await;
+        sleep(kept).await;
+        all.0.lock().remove(&number);
+    }));
+    Exception::Delayed(number)
+}
+
+/// Answers [`Request::Delayed`].
+pub(super) fn answer_delayed(node: &Node, number: u64) -> PendingResponse {
+    match node.delayed.0.lock().get(&number) {
+        Some(answer) => answer.clone().boxed(),
+        None => refuse(PeerRefusal::AnswerForgotten),
+    }
+}

@@ -1,0 +1,208 @@
+//! The handlers of peer requests, one for each service of `peer/services`.
+//!
+//! ```text
+//! link ─▶ Node::answer ─▶ large::inbound ─▶ dispatch ─▶ answer of the service ─▶ PendingResponse
+//!                         waits behind      refuses if the store has failed, a script
+//!                         large work        holds the rows, or the sender was removed
+//! ```
+//!
+//! A request takes effect before [`Node::answer`] returns, in the order of arrival. The returned future only waits for the
+//! disk or for other nodes. The exception is [large work](crate::replication::large).
+
+pub(super) mod batches;
+mod client_service;
+mod cluster_service;
+mod command_service;
+mod delta_service;
+mod fetch_service;
+pub(super) mod intents;
+mod large_service;
+mod rows;
+mod sync_service;
+mod term_service;
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use futures_util::future::FutureExt;
+use tokio::time::Instant;
+
+use crate::base::id::{NodeId, Region};
+use crate::env::blocking;
+use crate::metrics;
+use crate::model::Fault;
+use crate::node::Node;
+use crate::peer::response::{now, refuse, refused};
+use crate::peer::{
+    ClientRequest, ClusterRequest, CommandRequest, FetchRequest, LargeRequest, PeerRefusal,
+    PendingResponse, Request, Response, SyncRequest, TermRequest,
+};
+use crate::replication::Coordinator;
+use crate::replication::large::inbound;
+use crate::replication::large::inbound::RequestHandler;
+use crate::storage::Ticket;
+
+impl Node {
+    /// Handles a request of the peer `from`.
+    pub fn answer(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
+        inbound::answer(self, from, request)
+    }
+
+    /// Whether a request may take long before it takes effect: what comes after it, pings among them, must not wait for it.
+    /// Any command may, and so may what looks at many regions, since long work may hold one of them.
+    pub fn may_take_long(&self, request: &Request) -> bool {
+        matches!(
+            request,
+            Request::Command(
+                CommandRequest::Execute { .. }
+                    | CommandRequest::Tally(_)
+                    | CommandRequest::Clear { .. }
+            ) | Request::Sync(SyncRequest::Roots(_))
+                | Request::Cluster(ClusterRequest::Describe)
+                | Request::Fetch(FetchRequest::Feed { .. })
+        )
+    }
+}
+
+impl RequestHandler for Node {
+    fn coordinator(&self) -> &Arc<Coordinator> {
+        &self.coordinator
+    }
+
+    fn dispatch(self: &Arc<Self>, from: NodeId, request: Request) -> PendingResponse {
+        if !concerns_no_rows(&request)
+            && let Err(fault) = self.replica().intake().check_sound()
+        {
+            // Memory may differ from the store, so the peer should ask other replicas.
+            return now(refused(fault));
+        }
+        if self
+            .coordinator
+            .scripts
+            .running
+            .holding_one_of(|region| wants_rows_of(&request, region))
+            .is_some()
+        {
+            // Waiting for the script would block a thread; a peer that takes no answer for a loss
+            // asks others.
+            return refuse(PeerRefusal::HeldByScript);
+        }
+        if !self.coordinator.view.load().nodes.contains_key(&from)
+            && self.members.was_removed(from)
+            && let Some(answer) = answer_removed(self, &request)
+        {
+            return now(answer);
+        }
+        match request {
+            Request::Cluster(request) => cluster_service::answer(self, from, request),
+            Request::Command(request) => command_service::answer(self, from, request),
+            Request::Delta(request) => delta_service::answer(self, from, request),
+            Request::Term(request) => term_service::answer(self, request),
+            Request::Sync(request) => sync_service::answer(self, from, request),
+            Request::Fetch(request) => fetch_service::answer(self, from, request),
+            Request::Large(request) => large_service::answer(self, from, request),
+            Request::Client(request) => client_service::answer(self, from, request),
+            Request::Step(request) => intents::answer(self, from, *request),
+            Request::Server(request) => match self.coordinator.access() {
+                Some(server) => server.answer_peer(from, request),
+                None => refuse(PeerRefusal::NoUsers),
+            },
+        }
+    }
+
+    fn apply(self: &Arc<Self>, from: NodeId, request: &Request) -> Result<PendingResponse, Fault> {
+        let began = Instant::now();
+        let applied = delta_service::apply_delta(self, request, self.env.now_ms())?;
+        let note = move |_: &Response| metrics::REPLICA_DURATION.note(0, began.elapsed());
+        Ok(delta_service::acknowledge(self, from, applied)
+            .inspect(note)
+            .boxed())
+    }
+}
+
+/// Answers a node that was removed and may not know it, whose view of owners and layouts no
+/// longer counts. Returns `None` for requests that it merely forwards, which this node handles
+/// by its own view.
+fn answer_removed(node: &Node, request: &Request) -> Option<Response> {
+    match request {
+        Request::Cluster(ClusterRequest::Ping { .. }) => Some(cluster_service::pong(node, None)),
+        Request::Cluster(ClusterRequest::Members(_)) => {
+            Some(Response::Members(node.members.membership()))
+        }
+        Request::Command(
+            CommandRequest::Execute { .. }
+            | CommandRequest::Scan { .. }
+            | CommandRequest::Tally(_)
+            | CommandRequest::Clear { .. },
+        ) => None,
+        // The answer to such a request may have been lent before the removal was known here.
+        Request::Fetch(FetchRequest::Read(..) | FetchRequest::Enough(_)) => None,
+        Request::Client(ClientRequest::Publish(_) | ClientRequest::Listening(_)) => None,
+        _ => Some(Response::Refused(PeerRefusal::Removed)),
+    }
+}
+
+/// Answers `done` once the store has what came before it.
+fn stored(node: &Node, ticket: Ticket, done: Response) -> PendingResponse {
+    let committer = node.replica().committer().clone();
+    if ticket <= committer.committed() {
+        return now(done);
+    }
+    async move {
+        match committer.wait(ticket).await {
+            Ok(()) => done,
+            Err(error) => refused(error),
+        }
+    }
+    .boxed()
+}
+
+/// Responds with the result of `work`, which may block on the disk.
+fn respond_blocking<E: Display>(
+    node: &Arc<Node>,
+    work: impl FnOnce() -> Result<Response, E> + Send + 'static,
+) -> PendingResponse {
+    let node = node.clone();
+    async move {
+        let response = blocking(&*node.env, || work().unwrap_or_else(refused)).await;
+        response.unwrap_or(Response::Refused(PeerRefusal::Stopping))
+    }
+    .boxed()
+}
+
+/// Whether a request can be answered whatever the store is like.
+fn concerns_no_rows(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Client(_)
+            | Request::Server(_)
+            | Request::Cluster(
+                ClusterRequest::Ping { .. }
+                    | ClusterRequest::Members(_)
+                    | ClusterRequest::Probe { .. }
+            )
+            | Request::Command(
+                CommandRequest::FailoverLog(_)
+                    | CommandRequest::IdempotencyId(_)
+                    | CommandRequest::Leave(_)
+            )
+            | Request::Fetch(
+                FetchRequest::Enough(_)
+                    | FetchRequest::BackupCatalog(_)
+                    | FetchRequest::Backup { .. }
+            )
+            | Request::Large(LargeRequest::Progress(_))
+            | Request::Term(TermRequest::Writing(_))
+    )
+}
+
+/// Whether a request cannot be answered without the rows of a region. Commands look for themselves, and wait.
+fn wants_rows_of(request: &Request, held: Region) -> bool {
+    match request {
+        Request::Sync(SyncRequest::Roots(partitions)) => partitions.contains(&held.partition),
+        Request::Command(
+            CommandRequest::Tally(regions) | CommandRequest::Clear { regions, .. },
+        ) => regions.contains(&held),
+        request => request.region() == Some(held),
+    }
+}

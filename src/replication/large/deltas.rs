@@ -1,0 +1,141 @@
+//! Deltas from peers that have to wait for a large value.
+//!
+//! Nearly all take effect at once. One with a large value waits until that is fetched, and one with a patch waits for
+//! the version that it changes, which is fetched from the sender if it is not on its way. Later changes of the same rows
+//! wait in line behind them, or the earlier one would seem to be in conflict with them. All other deltas go ahead.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::FutureExt;
+
+use super::Transfers;
+use super::inbound::{RequestHandler, is_long};
+use crate::base::id::{NodeId, Region};
+use crate::causality::text::LargeText;
+use crate::causality::{Dot, RowChange, Text};
+use crate::metrics;
+use crate::model::{Delta, Fault, KeySet};
+use crate::peer::response::{now, refuse, refused};
+use crate::peer::{PeerRefusal, PendingResponse, Request};
+use crate::replication::Coordinator;
+use crate::replication::repair::sync::SyncError;
+
+/// For so many of its rows a delta stands in line, beside those with large values.
+const ROWS_IN_LINE: usize = 256;
+
+/// Whether a delta is small, and waits behind no large work.
+pub fn is_small_and_unblocked(transfers: &Transfers, delta: &Delta) -> bool {
+    let rows = delta.rows.iter().map(|(row, _)| row);
+    delta.large_texts().next().is_none()
+        && !is_long(delta)
+        && !transfers.are_keys_taken(delta.region, &|| delta.keys())
+        && !transfers.lines.is_any_taken(delta.region, rows)
+}
+
+/// Answers [`Request::Apply`] and [`Request::Keep`].
+pub fn receive(
+    handler: &Arc<impl RequestHandler>,
+    from: NodeId,
+    mut request: Request,
+) -> PendingResponse {
+    let Some(delta) = request.delta() else {
+        return refuse(PeerRefusal::NoDelta);
+    };
+    let coordinator = handler.coordinator();
+    let (region, lines) = (delta.region, &coordinator.transfers.lines);
+    if !coordinator.replica.knows(region) {
+        return refuse(PeerRefusal::NoSuchRegion(region));
+    }
+    let is_lent = |piece: &Text| matches!(piece.large(), Some(LargeText::Lent(_)));
+    let has_loan = |(.., text): (_, _, &Text)| text.pieces().any(is_lent);
+    let rows = delta.rows.iter().take(ROWS_IN_LINE).map(|(row, _)| row);
+    let rows = rows.chain(delta.large_texts().map(|(row, ..)| row));
+    if !delta.large_texts().any(has_loan) && !lines.is_any_taken(region, rows.clone()) {
+        match handler.apply(from, &request) {
+            Err(Fault::NoBase(_)) => {}
+            taken => return taken.unwrap_or_else(|fault| now(refused(fault))),
+        }
+    }
+    if lines.is_full() {
+        return refuse(PeerRefusal::TooManyChanges);
+    }
+    let mut place = lines.enter(region, rows.cloned());
+    let handler = handler.clone();
+    async move {
+        place.wait().await;
+        let taken = complete_and_apply(&handler, from, &mut request).await;
+        drop(place);
+        match taken {
+            Ok(answer) => answer.await,
+            Err(error) => refused(error),
+        }
+    }
+    .boxed()
+}
+
+/// Fetches what a delta needs, and applies it. The caller has the turn of its rows.
+async fn complete_and_apply(
+    handler: &Arc<impl RequestHandler>,
+    from: NodeId,
+    request: &mut Request,
+) -> Result<PendingResponse, SyncError> {
+    let delta = request.delta_mut().ok_or(SyncError::Away)?;
+    let coordinator = handler.coordinator();
+    let region = delta.region;
+    let transfers = &coordinator.transfers;
+    transfers.fetch_texts((from, region), delta, false).await?;
+    let mut fetched: Vec<Bytes> = Vec::new();
+    loop {
+        coordinator
+            .transfers
+            .await_keys(region, || request.keys().unwrap_or_else(KeySet::all))
+            .await;
+        let row = match handler.apply(from, request) {
+            Err(Fault::NoBase(row)) if !fetched.contains(&row) => row,
+            taken => return Ok(taken?),
+        };
+        metrics::GAPS.increment();
+        let texts = request.delta().into_iter().flat_map(Delta::large_texts);
+        let patches = texts.filter(|(of, ..)| **of == row).map(|(_, dot, _)| dot);
+        fetch_patched(coordinator, (from, region), &row, patches.collect()).await?;
+        fetched.push(row);
+    }
+}
+
+/// Makes up for patches without a base. The sender has their results, or has superseded them since.
+async fn fetch_patched(
+    coordinator: &Coordinator,
+    (from, region): (NodeId, Region),
+    row: &Bytes,
+    patches: Vec<Dot>,
+) -> Result<(), SyncError> {
+    let env = &coordinator.env;
+    let own = coordinator.replica.cell(region, row)?.dots().collect();
+    let mut delta = coordinator.syncs.ask_row(from, region, row, own).await?;
+    let transfers = &coordinator.transfers;
+    transfers
+        .fetch_texts((from, region), &mut delta, false)
+        .await?;
+    coordinator.replica.apply(&delta, env.now_ms(), false)?;
+    if patches
+        .iter()
+        .all(|dot| coordinator.replica.has(region, *dot))
+    {
+        return Ok(());
+    }
+    // An answer is only about the dots that were named. What is new in this one comes with the patches in line.
+    let mut later = coordinator
+        .syncs
+        .ask_row(from, region, row, patches)
+        .await?;
+    transfers.decline(from, &mut later);
+    let superseded = later.rows.pop().map(|(_, change)| change.superseded);
+    let gone = RowChange {
+        superseded: superseded.unwrap_or_default(),
+        ..RowChange::default()
+    };
+    let gone = Delta::of_row(region, row.clone(), gone);
+    coordinator.replica.apply(&gone, env.now_ms(), false)?;
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Commands that are large, and those that come for keys that long work holds.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::Region;
+use crate::commands::CommandError;
+use crate::commands::core::spec::{Flags, Group};
+use crate::env::blocking;
+use crate::model::KeySet;
+use crate::replica::{Length, Prepared, ROW_BYTES, Replica};
+use crate::replication::scripts::{script, transaction};
+use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::ring::Token;
+
+/// Merely walking over so many arguments, or items of a reply, takes a thread long enough for others to notice.
+pub const MANY_ARGUMENTS: usize = 4_096;
+
+impl Task {
+    /// The keys that a command names; all if it names none.
+    pub(in crate::replication) fn key_set(&self) -> KeySet {
+        let keys: KeySet = self.call().keys().map(|key| Token::of(key)).collect();
+        if keys == KeySet::default() {
+            KeySet::all()
+        } else {
+            keys
+        }
+    }
+
+    /// What is known of a command's length beforehand. A script holds its region, since others are told BUSY by that.
+    #[inline]
+    pub(in crate::replication) fn length(&self, replica: &Replica) -> Length {
+        let bytes: usize = self.args.iter().map(Bytes::len).sum();
+        if script::is(self.spec) || transaction::has_scripts(self) {
+            Length::Any
+        } else if replica
+            .long_work()
+            .is_long(self.args.len() + bytes / ROW_BYTES)
+        {
+            Length::Long
+        } else {
+            Length::Unknown
+        }
+    }
+
+    /// Whether a command has large arguments that it will store, and that have no blobs yet.
+    pub(in crate::replication) fn needs_preparing(&self, replica: &Replica) -> bool {
+        let pages = replica.pages();
+        self.args.iter().any(|arg| pages.needs_preparing(arg))
+            && self.spec.flags.has(Flags::WRITE)
+            && matches!(
+                self.spec.group,
+                Group::String | Group::Hash | Group::List | Group::Dynamo
+            )
+    }
+}
+
+/// Writes those blobs before the command takes its region's lock.
+pub fn start_prepared(coordinator: &Arc<Coordinator>, region: Region, task: Task) -> Started {
+    let coordinator = coordinator.clone();
+    Started::Later(Box::pin(async move {
+        let (pages, in_progress) = (
+            coordinator.replica.pages().clone(),
+            coordinator.progress.begin(region),
+        );
+        let large = task.args.iter().filter(|arg| pages.needs_preparing(arg));
+        let large: Vec<Bytes> = large.cloned().collect();
+        let prepare = move || large.into_iter().map(|arg| pages.prepare(arg)).collect();
+        let prepared: Vec<Prepared> = match blocking(&*coordinator.env, prepare).await {
+            Some(Ok(prepared)) => prepared,
+            Some(Err(fault)) => return CommandError::Fault(fault).into(),
+            None => return Finished::not_done("this node is stopping"),
+        };
+        drop(in_progress);
+        let finished = coordinator.run_streamed(task).await;
+        coordinator.env.drop_aside(prepared);
+        finished
+    }))
+}
