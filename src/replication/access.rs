@@ -1,7 +1,7 @@
 //! The interface to the ACL users and other state of the server. A node needs it to run forwarded scripts, and to accept
 //! changes from peers.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::future::BoxFuture;
 
@@ -33,6 +33,9 @@ pub trait Access: Send + Sync {
     /// Counts and logs that a session was refused something in `command`; answers the error for it.
     fn deny(&self, session: &Session, command: &str, denial: &Denial, context: CallSite) -> String;
 }
+
+/// Empty until the server has started.
+pub(super) type AccessSlot = OnceLock<Weak<dyn Access>>;
 
 impl Coordinator {
     /// Sets the keeper of the ACL users. Only the first call counts.

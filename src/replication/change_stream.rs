@@ -188,7 +188,7 @@ impl BatchInFlight {
         let behind = std::mem::take(&mut flight.behind);
         drop(flight);
         waiting.into_iter().flatten().for_each(Waker::wake);
-        behind.into_iter().for_each(|look| look());
+        behind.into_iter().for_each(|callback| callback());
     }
 }
 
@@ -215,14 +215,14 @@ impl Receipt {
         }
     }
 
-    /// Calls `look` once its change is answered or late.
-    pub fn then(&self, look: impl FnOnce() + Send + 'static) {
+    /// Calls `callback` once its change is answered or late.
+    pub fn then(&self, callback: impl FnOnce() + Send + 'static) {
         let mut flight = self.batch.0.lock();
         if flight.answer.is_none() && !flight.is_late {
-            return flight.behind.push(Box::new(look));
+            return flight.behind.push(Box::new(callback));
         }
         drop(flight);
-        look();
+        callback();
     }
 }
 

@@ -11,10 +11,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
-use super::Coordinator;
 use super::repair::throttle::Work;
+use super::write::fan_out::Replicator;
+use super::write::term::HeldTerms;
+use super::{Coordinator, CoordinatorCore};
 use crate::base::id::{NodeId, Region};
 use crate::causality::Clock;
 use crate::env::blocking;
@@ -24,22 +25,36 @@ use crate::peer::{Request, Response};
 /// Counters that are settled in one go.
 const AT_ONCE: usize = 200;
 
+/// Removes the range tombstones that all owners have seen, and settles counters.
+#[derive(Clone, Copy)]
+pub struct Tombstones<'a> {
+    core: &'a CoordinatorCore,
+    terms: &'a HeldTerms,
+    replicator: &'a Arc<Replicator>,
+}
+
 impl Coordinator {
+    pub fn tombstones(&self) -> Tombstones<'_> {
+        Tombstones {
+            core: &self.core,
+            terms: &self.terms,
+            replicator: &self.replicator,
+        }
+    }
+}
+
+impl Tombstones<'_> {
     /// Of these head rows, forgets what every owner has seen. Done by the region's coordinator.
-    pub async fn forget_clears(
-        self: &Arc<Self>,
-        region: Region,
-        heads: &[Bytes],
-    ) -> Result<(), Fault> {
-        let me = self.view.load().me;
-        if self.view.load().coordinator(region.partition) != Some(me)
+    pub async fn forget_clears(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
+        let me = self.core.view.load().me;
+        if self.core.view.load().coordinator(region.partition) != Some(me)
             || !self.terms.is_authoritative_in(region)
         {
             return Ok(());
         }
         let mut due = Vec::new();
         for head in heads {
-            let clears = self.replica.cleared(region, head)?;
+            let clears = self.core.replica.cleared(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
         if due.is_empty() {
@@ -51,13 +66,13 @@ impl Coordinator {
         for (head, clears) in due {
             let seen = clears.iter().filter(|(dot, clear)| {
                 let by = |clock: &Clock| clock.contains(*dot) && clock.covers(clear);
-                self.replica.covers(region, clear) && clocks.iter().all(by)
+                self.core.replica.covers(region, clear) && clocks.iter().all(by)
             });
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
-                let now = self.env.now_ms();
-                let replicate = Some(|delta, _| self.replicate(delta));
-                self.replica.update(
+                let now = self.core.env.now_ms();
+                let replicate = Some(|delta, _| self.replicator.replicate(delta));
+                self.core.replica.update(
                     region,
                     now,
                     |draft| draft.forget_clears(head, &dots),
@@ -71,16 +86,12 @@ impl Coordinator {
     /// For these head rows, subtracts the deleted sums from counters that other nodes incremented
     /// concurrently. The node that deleted them does this once no peer can hold changes of the
     /// region that are unknown here.
-    pub async fn reconcile_counters(
-        self: &Arc<Self>,
-        region: Region,
-        heads: &[Bytes],
-    ) -> Result<(), Fault> {
+    pub async fn reconcile_counters(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
         let mut due = Vec::new();
         for head in heads {
-            due.extend(self.replica.keeps_seen(region, head)?.then_some(head));
+            due.extend(self.core.replica.keeps_seen(region, head)?.then_some(head));
         }
-        if due.is_empty() || !self.may_give_dots() {
+        if due.is_empty() || !self.core.may_give_dots() {
             return Ok(());
         }
         let (Some(owners), Some(others)) = (
@@ -92,12 +103,12 @@ impl Coordinator {
         if !owners
             .iter()
             .chain(&others)
-            .all(|clock| self.replica.covers(region, clock))
+            .all(|clock| self.core.replica.covers(region, clock))
         {
             return Ok(());
         }
         for head in due {
-            let clears = self.replica.cleared(region, head)?;
+            let clears = self.core.replica.cleared(region, head)?;
             let is_known = |clock: &Clock| {
                 clears
                     .iter()
@@ -105,33 +116,33 @@ impl Coordinator {
             };
             let mut more = owners.iter().all(is_known);
             while more {
-                let this = self.clone();
+                let (replica, replicator) = (self.core.replica.clone(), self.replicator.clone());
                 let head = head.clone();
-                let now = self.env.now_ms();
-                let taken = blocking(&*self.env, move || {
-                    let replicate = |delta, _| this.replicate(delta);
-                    this.replica
+                let now = self.core.env.now_ms();
+                let taken = blocking(&*self.core.env, move || {
+                    let replicate = |delta, _| replicator.replicate(delta);
+                    replica
                         .take_off(region, &head, now, AT_ONCE, replicate)
                         .map(|(more, _)| more)
                 });
                 more = taken.await.unwrap_or(Ok(false))?;
-                self.throttle.take_rows(Work::Repair, AT_ONCE, 0).await;
+                self.core.throttle.take_rows(Work::Repair, AT_ONCE, 0).await;
             }
         }
         Ok(())
     }
 
     /// What the other owners have seen of a region; none unless all of them say so.
-    async fn clocks_of_owners(&self, region: Region) -> Option<Vec<Clock>> {
-        let owners = self.view.load().holders(region);
+    async fn clocks_of_owners(self, region: Region) -> Option<Vec<Clock>> {
+        let owners = self.core.view.load().holders(region);
         self.clocks_of(region, owners.into_iter()).await
     }
 
     /// The region's clocks at the nodes that do not own it and may have stood in. A node that
     /// refuses may still hold some of it.
-    async fn clocks_of_others(&self, region: Region) -> Option<Vec<Clock>> {
-        let view = self.view.load_full();
-        let owners = self.view.load().holders(region);
+    async fn clocks_of_others(self, region: Region) -> Option<Vec<Clock>> {
+        let view = self.core.view.load_full();
+        let owners = self.core.view.load().holders(region);
         self.clocks_of(
             region,
             view.nodes
@@ -143,19 +154,14 @@ impl Coordinator {
     }
 
     async fn clocks_of(
-        &self,
+        self,
         region: Region,
         nodes: impl Iterator<Item = NodeId>,
     ) -> Option<Vec<Clock>> {
-        let me = self.view.load().me;
+        let me = self.core.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
-            match timeout(
-                self.timeout,
-                self.env.call(node, &Request::Snapshot(region)),
-            )
-            .await
-            {
-                Ok(Ok(Response::Snapshot(snapshot))) => Some(snapshot.clock),
+            match self.core.ask(node, &Request::Snapshot(region)).await? {
+                Response::Snapshot(snapshot) => Some(snapshot.clock),
                 _ => None,
             }
         });

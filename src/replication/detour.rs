@@ -5,13 +5,10 @@
 
 use std::sync::Arc;
 
-use super::scripts::{script, transaction};
 use super::{Coordinator, Finished, MAX_HOPS, Started, Task};
 use crate::base::id::Region;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
-use crate::commands::{Answer, Spec};
-use crate::model::Fault;
 use crate::resp::Reply;
 
 /// A command that has been started here, and what it takes to run it elsewhere.
@@ -53,30 +50,6 @@ impl Coordinator {
                 this.resumable(detour, finished)
             }
         }))
-    }
-
-    /// Evaluates a write. A transaction or script fails as a whole if one of its long replies meets damage: after its commit no
-    /// other owner could run it.
-    pub(super) fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
-        if !transaction::is(spec) && !script::is(spec) {
-            return evaluate();
-        }
-        let failed_reads = self.replica.damage().failed_reads();
-        let is_long = |reply: &Reply| matches!(reply, Reply::Long(_)) || reply.has_long();
-        let answer = evaluate().map(|reply| match reply {
-            Reply::Array(replies) if replies.iter().any(is_long) => {
-                self.env.step_aside();
-                Reply::array(replies.into_iter().map(Reply::into_whole))
-            }
-            reply => reply,
-        });
-        if self.replica.damage().failed_reads() != failed_reads {
-            return Err(Fault::Store(
-                "damaged data was read; redynamo doctor names the file".into(),
-            )
-            .into());
-        }
-        answer
     }
 
     fn has_met_damage(&self, detour: &Detour, finished: &Finished) -> bool {

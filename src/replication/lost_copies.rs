@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant};
+use tokio::time::Instant;
 
-use crate::base::id::NodeId;
+use super::CoordinatorCore;
+use crate::base::id::{Db, NodeId, Region};
+use crate::base::timeouts::replication::HEALED_AFTER;
 use crate::cluster::ClusterView;
-
-/// How long all members must be up, with no stand-in known to hold data, before lost copies count
-/// as replaced.
-const HEALED_AFTER: Duration = Duration::from_secs(30);
+use crate::replica::Intake;
 
 /// What has become of the members since the cluster was last healed.
 #[derive(Default)]
@@ -103,5 +102,17 @@ impl LostCopies {
             state.incarnations.get(*node) != Some(&Some(standing.member.incarnation))
         });
         restarted.map(|(node, _)| *node).collect()
+    }
+
+    /// Whether steps in a region delete the expired keys that they meet: its fence covers every acknowledged extension.
+    pub(super) fn decides_expiry(&self, core: &CoordinatorCore, region: Region) -> bool {
+        let view = core.view.load();
+        let owners = view.ring.owner_count(region);
+        let need = core.quorums.write_all(region.db, owners);
+        view.has_steps()
+            && region.db != Db::OWN
+            && need.replicas > owners / 2
+            && core.replica.intake().takes(Intake::Removals)
+            && (need.strict || !view.has_stand_ins(region) || self.healing() == Healing::Confirmed)
     }
 }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::scripts::transaction::fingerprint;
 use super::{Coordinator, Finished, Task};
 use crate::commands::dump::encode_whole;
-use crate::commands::events::Classes;
 use crate::commands::{Answer, Call};
 use crate::model::{Draft, View};
 use crate::resp::Reply;
@@ -32,7 +31,8 @@ impl Coordinator {
         key: Bytes,
     ) -> Result<Option<Dumped>, Finished> {
         let done = self
-            .run_internal(task, task.db, ".DUMP", vec![key.clone()])
+            .key_by_key(task)
+            .run_internal(task.db, ".DUMP", vec![key.clone()])
             .await?;
         match items(&done.reply) {
             [
@@ -57,8 +57,8 @@ impl Coordinator {
         dumped: &Dumped,
     ) -> Result<Option<Finished>, Finished> {
         let done = self
+            .key_by_key(task)
             .run_internal(
-                task,
                 task.db,
                 ".DELIF",
                 vec![dumped.key.clone(), dumped.fingerprint.clone()],
@@ -69,7 +69,7 @@ impl Coordinator {
         if done.reply != Reply::Int(1) {
             return Ok(None);
         }
-        self.notify_one(task.db, Classes::GENERIC, "del", &dumped.key);
+        self.publisher.notify_generic(task.db, "del", &dumped.key);
         Ok(Some(done))
     }
 }

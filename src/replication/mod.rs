@@ -54,7 +54,7 @@ pub mod write_credit;
 mod wrote;
 
 use std::ops::Deref;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,12 +65,14 @@ use self::blocking::waiting::Waiters;
 use self::lease::{GivenLeases, HeldLeases};
 use self::long::LongReplies;
 use self::peer_latency::PeerLatencies;
-use self::pubsub::events::Notified;
-use self::pubsub::publish::Audience;
+use self::pubsub::Publisher;
+use self::read::QuorumReader;
 use self::repair::sync::Syncs;
 use self::scripts::functions::Libraries;
 use self::scripts::script::Scripts;
-use crate::base::budget::Budget;
+use self::write::UnfencedWriter;
+use self::write::change::Evaluator;
+use self::write::fan_out::Replicator;
 use crate::base::id::{Db, NodeId};
 use crate::base::limits::{
     MAX_BYTES_BEHIND, MAX_BYTES_UNDER_WAY, MAX_COMMANDS_UNDER_WAY, MAX_FAN_OUTS_BEHIND,
@@ -166,52 +168,48 @@ pub enum Started {
 pub struct Coordinator {
     core: Arc<CoordinatorCore>,
     /// Notified when slots move to other nodes.
-    pub slots_moved: Arc<Notify>,
+    slots_moved: Arc<Notify>,
     /// How fast peers answer.
-    pub peer_latencies: Arc<PeerLatencies>,
-    streams: Arc<ChangeStreams>,
+    peer_latencies: Arc<PeerLatencies>,
     /// The peers' monotonic clocks.
-    pub uptimes: Uptimes,
-    lost_copies: lost_copies::LostCopies,
+    uptimes: Uptimes,
+    lost_copies: Arc<lost_copies::LostCopies>,
     /// What is being coordinated or forwarded.
-    pub load: Arc<Load>,
+    load: Arc<Load>,
     /// What clients may write before eviction has to catch up.
-    pub credit: write_credit::WriteCredit,
+    credit: Arc<write_credit::WriteCredit>,
     /// Fan-outs that continue after their reply.
     behind: Arc<Load>,
     /// The scripts that this node has met.
-    pub scripts: Scripts,
+    scripts: Arc<Scripts>,
     /// The functions that it has read.
-    pub libraries: Libraries,
-    /// Which keyspace events are published.
-    pub notified: Notified,
+    libraries: Libraries,
     /// Watched keys that were written without being changed.
-    watched: scripts::watched::Watched,
+    watched: Arc<scripts::watched::Watched>,
     /// The clients that wait for keys that this node coordinates.
-    pub waiters: Arc<Waiters>,
+    waiters: Arc<Waiters>,
     /// Long replies that clients of other nodes are reading.
-    pub long_replies: LongReplies,
+    long_replies: LongReplies,
     /// What exports read from this node.
     feeds: export::Feeds,
     /// The terms under which this node coordinates.
-    pub terms: Arc<HeldTerms>,
+    terms: Arc<HeldTerms>,
     /// The read leases that it holds.
-    pub leases: Arc<HeldLeases>,
+    leases: Arc<HeldLeases>,
     /// The read leases that it has given.
-    pub given_leases: Arc<GivenLeases>,
+    given_leases: Arc<GivenLeases>,
     /// Lends and fetches what is large.
-    pub transfers: Arc<Transfers>,
+    transfers: Arc<Transfers>,
     /// Locks, fences and ballots.
-    pub steps: step::StepTables,
+    steps: step::StepTables,
     /// Pulls from other replicas.
-    pub syncs: Syncs,
-    /// Under which terms strict writes were made.
-    written: write::strict::Written,
-    /// This node's subscribers.
-    audience: OnceLock<Arc<dyn Audience>>,
-    /// The lines of `MONITOR` that are on their way to peers.
-    unconfirmed_lines: Arc<Budget>,
-    access: OnceLock<Weak<dyn access::Access>>,
+    syncs: Arc<Syncs>,
+    reader: Arc<QuorumReader>,
+    evaluator: Arc<Evaluator>,
+    replicator: Arc<Replicator>,
+    writer: Arc<UnfencedWriter>,
+    publisher: Arc<Publisher>,
+    access: Arc<access::AccessSlot>,
 }
 
 impl Deref for Coordinator {
@@ -232,44 +230,85 @@ impl Coordinator {
         databases: u16,
         timeout: Duration,
     ) -> Self {
-        let scripts = Scripts::default();
-        replica.set_busy(scripts.running.busy());
+        let scripts = Arc::new(Scripts::default());
+        replica.set_busy(scripts.running().busy());
         let peer_latencies = Arc::new(PeerLatencies::new(timeout));
         let committer = replica.committer().clone();
         let streams = ChangeStreams::new(env, committer, peer_latencies.clone(), timeout);
         let env = streams.clone();
         let core = CoordinatorCore::new(env, replica, view, quorums, databases, timeout);
-        scripts.running.report_to(core.progress.clone());
+        scripts.running().report_to(core.progress.clone());
         let given_leases = GivenLeases::new(&core);
         let terms = HeldTerms::new(&core, &given_leases);
         let leases = HeldLeases::new(&core, &terms);
         let transfers = Transfers::new(&core);
+        let syncs = Arc::new(Syncs::new(&core, &terms, &leases, &transfers));
+        let written = Arc::new(write::strict::Written::new(&core.replica));
+        let load = Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
+        let behind = Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
+        let (watched, lost_copies, credit, access) = Default::default();
+        let publisher = Publisher::new(&core);
+        let reader = QuorumReader::new(
+            &core,
+            &load,
+            &leases,
+            &syncs,
+            &streams,
+            &transfers,
+            &peer_latencies,
+            &watched,
+            &lost_copies,
+        );
+        let evaluator = Evaluator::new(&core, &scripts, &watched, &publisher, &credit, &access);
+        let replicator = Replicator::new(
+            &core,
+            &terms,
+            &streams,
+            &transfers,
+            &peer_latencies,
+            &written,
+            &behind,
+        );
+        let writer = UnfencedWriter::new(
+            &core,
+            &load,
+            &behind,
+            &terms,
+            &leases,
+            &given_leases,
+            &syncs,
+            &written,
+            &reader,
+            &evaluator,
+            &replicator,
+            &publisher,
+        );
         Coordinator {
-            written: write::strict::Written::new(&core.replica),
             steps: step::StepTables::new(&core),
             slots_moved: Arc::default(),
-            peer_latencies,
-            streams,
             uptimes: Uptimes::default(),
-            lost_copies: lost_copies::LostCopies::default(),
-            load: Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY),
-            credit: write_credit::WriteCredit::default(),
-            behind: Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND),
-            audience: OnceLock::new(),
-            unconfirmed_lines: Arc::default(),
-            access: OnceLock::new(),
-            scripts,
             libraries: Libraries::default(),
-            notified: Notified::default(),
-            watched: scripts::watched::Watched::default(),
             waiters: Waiters::new(&core),
             long_replies: LongReplies::new(&core, &transfers),
             feeds: export::Feeds::default(),
-            syncs: Syncs::new(&core, &terms, &leases, &transfers),
+            peer_latencies,
+            lost_copies,
+            load,
+            credit,
+            behind,
+            access,
+            scripts,
+            watched,
+            syncs,
             leases,
             given_leases,
             transfers,
             terms,
+            reader,
+            evaluator,
+            replicator,
+            writer,
+            publisher,
             core,
         }
     }
@@ -311,6 +350,74 @@ impl Coordinator {
             wait.await
                 .unwrap_or_else(|_| Finished::unknown("this node is stopping"))
         })
+    }
+
+    pub fn slots_moved(&self) -> &Arc<Notify> {
+        &self.slots_moved
+    }
+
+    pub fn peer_latencies(&self) -> &Arc<PeerLatencies> {
+        &self.peer_latencies
+    }
+
+    pub fn uptimes(&self) -> &Uptimes {
+        &self.uptimes
+    }
+
+    pub fn load(&self) -> &Arc<Load> {
+        &self.load
+    }
+
+    pub fn credit(&self) -> &Arc<write_credit::WriteCredit> {
+        &self.credit
+    }
+
+    pub fn scripts(&self) -> &Arc<Scripts> {
+        &self.scripts
+    }
+
+    pub fn libraries(&self) -> &Libraries {
+        &self.libraries
+    }
+
+    pub fn waiters(&self) -> &Arc<Waiters> {
+        &self.waiters
+    }
+
+    pub fn long_replies(&self) -> &LongReplies {
+        &self.long_replies
+    }
+
+    pub fn terms(&self) -> &Arc<HeldTerms> {
+        &self.terms
+    }
+
+    pub fn leases(&self) -> &Arc<HeldLeases> {
+        &self.leases
+    }
+
+    pub fn given_leases(&self) -> &Arc<GivenLeases> {
+        &self.given_leases
+    }
+
+    pub fn transfers(&self) -> &Arc<Transfers> {
+        &self.transfers
+    }
+
+    pub fn steps(&self) -> &step::StepTables {
+        &self.steps
+    }
+
+    pub fn syncs(&self) -> &Arc<Syncs> {
+        &self.syncs
+    }
+
+    pub fn writer(&self) -> &Arc<UnfencedWriter> {
+        &self.writer
+    }
+
+    pub fn publisher(&self) -> &Arc<Publisher> {
+        &self.publisher
     }
 }
 

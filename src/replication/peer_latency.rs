@@ -15,18 +15,17 @@ use parking_lot::Mutex;
 
 use crate::base::id::NodeId;
 use crate::base::latency::DecayingWindow;
+use crate::base::timeouts::replication::LEAST_HEDGE;
 
 /// What is known of a peer rests on about so many answers.
 const MEMORY: f32 = 512.0;
 /// With fewer than this, a peer's percentile is anybody's guess.
 const TOO_FEW: f32 = 16.0;
 /// Answers between two looks at the percentile.
-const LOOK: u32 = 16;
+const UPDATE_EVERY: u32 = 16;
 /// What a new answer weighs in the mean.
 const WEIGHT: f64 = 1.0 / 16.0;
 
-/// The shortest delay before a hedge: asking a second peer takes about as long.
-const LEAST_HEDGE: Duration = Duration::from_millis(1);
 /// How many times its percentile a peer may take before a stand-in replaces it, and the least time
 /// that it always gets.
 const FORBEARANCE: u32 = 8;
@@ -42,7 +41,7 @@ const SAVED: f64 = 10.0;
 #[derive(Debug, Clone, Default)]
 pub struct PeerLatency {
     times: DecayingWindow,
-    since_look: u32,
+    since_update: u32,
     p99: Option<Duration>,
     mean_s: f64,
 }
@@ -60,15 +59,15 @@ impl PeerLatency {
             self.mean_s + (seconds - self.mean_s) * WEIGHT
         };
         self.times.note(took);
-        self.since_look += 1;
+        self.since_update += 1;
         let enough = self.times.weight() >= TOO_FEW;
         if enough
-            && (self.since_look >= LOOK
+            && (self.since_update >= UPDATE_EVERY
                 || self.p99.is_none()
                 || self.p99.is_some_and(|p99| took > p99))
         {
             self.p99 = self.times.quantile(0.99);
-            self.since_look = 0;
+            self.since_update = 0;
         }
     }
 

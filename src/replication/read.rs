@@ -20,15 +20,21 @@ use smallvec::SmallVec;
 use tokio::time::error::Elapsed;
 use tokio::time::{Duration, Instant, timeout_at};
 
+use super::change_stream::ChangeStreams;
+use super::lease::HeldLeases;
+use super::load::Load;
+use super::lost_copies::LostCopies;
+use super::peer_latency::PeerLatencies;
 use super::quorum::Need;
-use super::repair::sync::SyncError;
+use super::repair::sync::{SyncError, Syncs};
 use super::scripts::transaction;
+use super::scripts::watched::Watched;
 use super::trace::{self, Step};
-use super::transfer::Versions;
+use super::transfer::{Transfers, Versions};
 use super::vetted::{Dots, Vetted};
 use super::write::fan_out;
 use super::write::fan_out::Nodes;
-use super::{Coordinator, Finished, Started, Task};
+use super::{CoordinatorCore, Finished, Started, Task};
 use crate::base::id::{NodeId, Region};
 use crate::causality::cell::texts_of;
 use crate::causality::{Cell, Dot, RowAnswer, Text, Version};
@@ -39,6 +45,7 @@ use crate::metrics;
 use crate::model::{Delta, Fault, RowKey, View};
 use crate::peer::{Request, Response, RowQuestion};
 use crate::replica::Demand;
+use crate::resp::Reply;
 
 /// Most rows of a collection that are compared for a read where this node holds everything acknowledged anyway: larger
 /// ones are left to syncs.
@@ -51,7 +58,7 @@ const KEEPS_CHANGING: &str = "other nodes keep changing this key";
 type ReadCommand = fn(&Call, &mut View) -> Answer;
 
 /// What one peer answered about the rows it was asked about; nothing if it did not, or does not count.
-type Heard = (NodeId, Option<Vec<Answered>>);
+type PeerAnswers = (NodeId, Option<Vec<Answered>>);
 
 /// A peer's answer about a row, and the digest that the key's other rows had here when it was asked.
 type Answered = (RowAnswer, u128);
@@ -80,9 +87,9 @@ fn has_large(versions: &[Version]) -> bool {
 struct Question<'a> {
     region: Region,
     rows: &'a [Bytes],
-    asked: FuturesUnordered<BoxFuture<'a, Heard>>,
+    asked: FuturesUnordered<BoxFuture<'a, PeerAnswers>>,
     /// Peers that have answered and know nothing more.
-    heard: Nodes,
+    responders: Nodes,
     /// Peers that have not answered, and when each was asked.
     pending: SmallVec<[(NodeId, Instant); 4]>,
     /// Peers to ask in place of failed or slow ones.
@@ -124,7 +131,45 @@ struct Merged {
     large: Vec<Bytes>,
 }
 
-impl Coordinator {
+/// Reads the keys of one region: alone, under leases, or at a quorum with read repair.
+pub(super) struct QuorumReader {
+    core: Arc<CoordinatorCore>,
+    load: Arc<Load>,
+    leases: Arc<HeldLeases>,
+    syncs: Arc<Syncs>,
+    streams: Arc<ChangeStreams>,
+    transfers: Arc<Transfers>,
+    peer_latencies: Arc<PeerLatencies>,
+    watched: Arc<Watched>,
+    lost_copies: Arc<LostCopies>,
+}
+
+impl QuorumReader {
+    #[expect(clippy::too_many_arguments)]
+    pub fn new(
+        core: &Arc<CoordinatorCore>,
+        load: &Arc<Load>,
+        leases: &Arc<HeldLeases>,
+        syncs: &Arc<Syncs>,
+        streams: &Arc<ChangeStreams>,
+        transfers: &Arc<Transfers>,
+        peer_latencies: &Arc<PeerLatencies>,
+        watched: &Arc<Watched>,
+        lost_copies: &Arc<LostCopies>,
+    ) -> Arc<Self> {
+        Arc::new(QuorumReader {
+            core: core.clone(),
+            load: load.clone(),
+            leases: leases.clone(),
+            syncs: syncs.clone(),
+            streams: streams.clone(),
+            transfers: transfers.clone(),
+            peer_latencies: peer_latencies.clone(),
+            watched: watched.clone(),
+            lost_copies: lost_copies.clone(),
+        })
+    }
+
     pub(super) fn start_read(
         self: &Arc<Self>,
         view: &ClusterView,
@@ -138,7 +183,7 @@ impl Coordinator {
         if let Some(finished) = self.read_if_leased(view, region, &task, command) {
             return Started::Done(finished);
         }
-        let need = self.quorums.read(&task, view.ring.owner_count(region));
+        let need = self.core.quorums.read(&task, view.ring.owner_count(region));
         let (here, asking) = self.to_read(view, region, need);
         if asking.others == 0 {
             return self.read_alone(view, region, &task, command);
@@ -151,28 +196,29 @@ impl Coordinator {
         Started::Later(Box::pin(async move {
             let _entered = entered;
             let _pinned = this.syncs.pin(&[region]);
-            let rows = this.rows_of(region, &task);
+            let rows = rows_of(region, &task);
             let began = Instant::now();
-            let was_sound = this.replica.intake().check_sound().is_ok();
-            let (heard, finished) = loop {
-                let (heard, vetted) = match this.hear_and_vet(region, &rows, &asking).await {
-                    Ok(heard) => heard,
+            let was_sound = this.core.replica.intake().check_sound().is_ok();
+            let (responders, finished) = loop {
+                let (responders, vetted) = match this.merge_from_peers(region, &rows, &asking).await
+                {
+                    Ok(responders) => responders,
                     Err(fault) => return Finished::not_done(fault),
                 };
                 // The peers omitted the versions that were in memory here, and the store has failed
                 // to keep them.
-                let why = if was_sound && this.replica.intake().check_sound().is_err() {
+                let why = if was_sound && this.core.replica.intake().check_sound().is_err() {
                     "the store of this node has just failed".to_owned()
-                } else if heard.len() < asking.others {
-                    let have = need.replicas - asking.others + heard.len();
+                } else if responders.len() < asking.others {
+                    let have = need.replicas - asking.others + responders.len();
                     format!("{have} of {} replicas answered", need.replicas)
                 } else {
                     let waited = began.elapsed();
-                    trace::note(Step::Enough(heard.len() + usize::from(here.is_some())));
+                    trace::note(Step::Enough(responders.len() + usize::from(here.is_some())));
                     match this.read_here(region, &task, command, &vetted) {
                         Some((finished, _)) => {
                             metrics::read_waited(need.replicas, waited);
-                            break (heard, finished);
+                            break (responders, finished);
                         }
                         None if waited < asking.timeout => continue,
                         None => KEEPS_CHANGING.to_owned(),
@@ -184,8 +230,9 @@ impl Coordinator {
             if !task.quorum.report {
                 return finished;
             }
-            let heard = here.into_iter().chain(heard);
-            this.reported(finished, region, need.replicas, heard)
+            let responders = here.into_iter().chain(responders);
+            this.core
+                .reported(finished, region, need.replicas, responders)
         }))
     }
 
@@ -198,15 +245,15 @@ impl Coordinator {
         task: &Task,
         command: ReadCommand,
     ) -> Option<Finished> {
-        let need = self.quorums.read(task, view.ring.owner_count(region));
+        let need = self.core.quorums.read(task, view.ring.owner_count(region));
         if !self.leases.cover_read(view, region, need.replicas) {
             return None;
         }
         let (finished, has_met_expired) =
             self.read_here(region, task, command, &Vetted::default())?;
-        if self.replica.intake().check_sound().is_err()
-            || !self.may_give_dots()
-            || has_met_expired && self.decides_expiry(region)
+        if self.core.replica.intake().check_sound().is_err()
+            || !self.core.may_give_dots()
+            || has_met_expired && self.lost_copies.decides_expiry(&self.core, region)
         {
             return None;
         }
@@ -228,17 +275,17 @@ impl Coordinator {
         task: &Task,
         command: ReadCommand,
     ) -> Started {
-        let had_failed = self.replica.committer().has_failed();
+        let had_failed = self.core.replica.committer().has_failed();
         let finished = self
             .read_here(region, task, command, &Vetted::default())
             .map_or_else(|| Finished::not_done(KEEPS_CHANGING), |it| it.0);
         trace::note(Step::Enough(1));
         let finished = if task.quorum.report {
-            self.reported(finished, region, 1, [view.me])
+            self.core.reported(finished, region, 1, [view.me])
         } else {
             finished
         };
-        self.once_stored(finished, Some(region), had_failed)
+        self.core.once_stored(finished, Some(region), had_failed)
     }
 
     /// Whether this node counts for a read, and which peers to ask besides: owners first, then
@@ -264,7 +311,7 @@ impl Coordinator {
         let asking = Asking {
             others: need.replicas - usize::from(here.is_some()),
             candidates,
-            timeout: self.timeout,
+            timeout: self.core.timeout,
             repairs: false,
         };
         (here, asking)
@@ -279,23 +326,21 @@ impl Coordinator {
         command: ReadCommand,
         vetted: &Vetted,
     ) -> Option<(Finished, bool)> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+        let call = task.call();
         let demand = Demand {
-            keys: &|| self.key_set(task),
-            length: self.length_of(task),
+            keys: &|| self.core.key_set(task),
+            length: self.core.length_of(task),
             may_refuse: true,
         };
         let (answer, has_met_expired) =
-            self.replica
-                .view_keys((region, demand), self.env.now_ms(), |view| {
+            self.core
+                .replica
+                .view_keys((region, demand), self.core.env.now_ms(), |view| {
                     trace::note(Step::Locked);
                     if !self.is_vetted(vetted, task, |key| view.cell(key)) {
                         None
                     } else if transaction::sees(call.spec) {
-                        Some((self.see(&call, view), view.has_met_expired()))
+                        Some((self.watched.see(&call, view), view.has_met_expired()))
                     } else {
                         Some((command(&call, view), view.has_met_expired()))
                     }
@@ -314,42 +359,20 @@ impl Coordinator {
     ) -> bool {
         vetted.is_empty()
             || vetted
-                .asked_too_early(self.replica.arrivals())
+                .asked_too_early(self.core.replica.arrivals())
                 .next()
                 .is_none()
-                && self
-                    .keys_of(task)
+                && task
+                    .call()
+                    .keys()
                     .filter_map(|key| cell(key).ok())
                     .all(|cell| vetted.unsure_of(&cell).next().is_none())
     }
 
-    /// The rows of a command's keys, each once, however often it is named: a delta has no row twice.
-    pub(super) fn rows_of(&self, region: Region, task: &Task) -> Vec<Bytes> {
-        let mut rows: Vec<Bytes> = self
-            .keys_of(task)
-            .map(|key| RowKey::head(region.db, key))
-            .collect();
-        if rows.len() > 1 {
-            rows.sort_unstable();
-            rows.dedup();
-        }
-        rows
-    }
-
-    /// Merges what others know of some rows; returns the peers that answered. Fewer than were asked
-    /// for when nobody is left to ask.
-    pub(super) async fn hear_rows(
-        self: &Arc<Self>,
-        region: Region,
-        rows: &[Bytes],
-        asking: &Asking,
-    ) -> Result<Nodes, Fault> {
-        Ok(self.hear_and_vet(region, rows, asking).await?.0)
-    }
-
-    /// Like [`Coordinator::hear_rows`], and also returns which versions the answers cover.
-    pub(super) async fn hear_and_vet(
-        self: &Arc<Self>,
+    /// Merges what peers know of some rows. Returns the peers that answered, which may be too few, and the versions that
+    /// their answers cover.
+    pub(super) async fn merge_from_peers(
+        &self,
         region: Region,
         rows: &[Bytes],
         asking: &Asking,
@@ -367,7 +390,7 @@ impl Coordinator {
         let now = Instant::now();
         let mut deadline = now + asking.timeout;
         let mut late_at = now + late;
-        while question.heard.len() < asking.others {
+        while question.responders.len() < asking.others {
             match timeout_at(late_at.min(deadline), question.asked.next()).await {
                 Ok(Some((peer, Some(answers)))) => {
                     self.take_answers(&mut question, peer, answers, (asking.repairs, deadline))
@@ -384,7 +407,7 @@ impl Coordinator {
                     late_at = deadline;
                     self.hedge(&mut question);
                 }
-                Err(_) => match self.progress.later(Some(region)) {
+                Err(_) => match self.core.progress.later(Some(region)) {
                     Some(later) => (deadline, late_at) = (later, later),
                     None => break,
                 },
@@ -392,21 +415,27 @@ impl Coordinator {
             }
         }
         self.note_the_slow(&question);
-        let vetted = question.vetted.of_only(&question.heard);
-        Ok((question.heard, vetted))
+        let vetted = question.vetted.of_only(&question.responders);
+        Ok((question.responders, vetted))
     }
 
     /// A peer counts as heard only while its answers cover all versions that are here.
     fn ask_the_unsure_again<'a>(&'a self, question: &mut Question<'a>) -> Result<(), Fault> {
         let vetted = &question.vetted;
-        let mut unsure: Nodes = vetted.asked_too_early(self.replica.arrivals()).collect();
+        let mut unsure: Nodes = vetted
+            .asked_too_early(self.core.replica.arrivals())
+            .collect();
         for row in question.rows {
-            unsure.extend(vetted.unsure_of(&*self.replica.cell(question.region, row)?));
+            unsure.extend(vetted.unsure_of(&*self.core.replica.cell(question.region, row)?));
         }
         for peer in unsure {
-            if let Some(at) = question.heard.iter().position(|heard| *heard == peer) {
+            if let Some(at) = question
+                .responders
+                .iter()
+                .position(|responders| *responders == peer)
+            {
                 tracing::trace!(%peer, "a version has arrived since a peer was asked");
-                question.heard.remove(at);
+                question.responders.remove(at);
                 self.ask_it(question, peer);
             }
         }
@@ -415,13 +444,13 @@ impl Coordinator {
 
     /// Merges a peer's answers. It is heard then, unless it has to be repaired first or its other rows could not be merged.
     async fn take_answers<'a>(
-        self: &'a Arc<Self>,
+        &'a self,
         question: &mut Question<'a>,
         peer: NodeId,
         mut answers: Vec<Answered>,
         (repairs, deadline): (bool, Instant),
     ) -> Result<(), Fault> {
-        trace::note(Step::Heard(peer));
+        trace::note(Step::Answered(peer));
         self.answered(question, peer);
         let region = question.region;
         let rows = question.rows;
@@ -457,11 +486,11 @@ impl Coordinator {
                 (peer, repaired.then(Vec::new))
             })),
             // Nobody else waits for a repair: what it does not reach, a sync will.
-            (Ok(Ok(())), _) => question.heard.push(peer),
+            (Ok(Ok(())), _) => question.responders.push(peer),
             // The rows are contended, or the peer lacks some.
             _ => {
                 if !repairs && has_all().await {
-                    question.heard.push(peer);
+                    question.responders.push(peer);
                 } else {
                     self.ask_next(question);
                 }
@@ -482,7 +511,12 @@ impl Coordinator {
             return Ok(Ok(()));
         }
         let levelling = self.syncs.level(peer, region, heads);
-        Box::pin(self.progress.patiently(Some(region), deadline, levelling)).await
+        Box::pin(
+            self.core
+                .progress
+                .patiently(Some(region), deadline, levelling),
+        )
+        .await
     }
 
     fn question<'a>(
@@ -491,12 +525,12 @@ impl Coordinator {
         rows: &'a [Bytes],
         asking: &'a Asking,
     ) -> Result<Question<'a>, Fault> {
-        let last_own = self.replica.last_issued(region)?;
+        let last_own = self.core.replica.last_issued(region)?;
         let mut question = Question {
             region,
             rows,
             asked: FuturesUnordered::new(),
-            heard: Nodes::new(),
+            responders: Nodes::new(),
             pending: SmallVec::new(),
             left: asking.candidates.iter(),
             hedges: Nodes::new(),
@@ -523,7 +557,9 @@ impl Coordinator {
     fn ask_it<'a>(&'a self, question: &mut Question<'a>, peer: NodeId) {
         trace::note(Step::Asks(peer));
         question.pending.push((peer, Instant::now()));
-        question.vetted.note_asked(peer, self.replica.arrivals());
+        question
+            .vetted
+            .note_asked(peer, self.core.replica.arrivals());
         let mut named = Dots::new();
         let asked = self.ask(peer, question.region, question.rows, &mut named);
         question.asked.push(asked);
@@ -563,7 +599,7 @@ impl Coordinator {
             .any(|(peer, _)| !question.hedges.contains(peer))
         {
             let won = question
-                .heard
+                .responders
                 .iter()
                 .filter(|peer| question.hedges.contains(peer))
                 .count();
@@ -582,12 +618,12 @@ impl Coordinator {
         region: Region,
         rows: &'a [Bytes],
         named: &mut Dots,
-    ) -> BoxFuture<'a, Heard> {
-        let takes_batches = self.sends_batches_to(&self.view.load(), peer);
+    ) -> BoxFuture<'a, PeerAnswers> {
+        let takes_batches = self.core.sends_batches_to(&self.core.view.load(), peer);
         let calls: Vec<_> = rows
             .iter()
             .map(|row| {
-                let cell = self.replica.cell(region, row).unwrap_or_default();
+                let cell = self.core.replica.cell(region, row).unwrap_or_default();
                 let dots = cell.dots().collect();
                 named.extend(cell.dots());
                 let row = row.clone();
@@ -595,7 +631,7 @@ impl Coordinator {
                 let call = if takes_batches {
                     self.streams.ask(peer, question)
                 } else {
-                    self.env.call(peer, &question.alone())
+                    self.core.env.call(peer, &question.alone())
                 };
                 (call, digest_and_size(&cell).0)
             })
@@ -638,13 +674,15 @@ impl Coordinator {
             metrics::repaired(metrics::Cause::Read, 1);
             trace::note(Step::Repairs(peer));
             let delta = Delta::of_row(region, row.clone(), answer.change.clone());
-            self.replica.apply(&delta, self.env.now_ms(), false)?;
-            let change = self.replica.reply(region, row, answer)?;
+            self.core
+                .replica
+                .apply(&delta, self.core.env.now_ms(), false)?;
+            let change = self.core.replica.reply(region, row, answer)?;
             if !change.is_empty() {
                 repair.rows.push((row.clone(), change));
             }
         }
-        let is_sent = !repair.is_empty() && self.view.load().holders(region).contains(&peer);
+        let is_sent = !repair.is_empty() && self.core.view.load().holders(region).contains(&peer);
         let request = Request::Apply {
             delta: repair,
             term: None,
@@ -653,10 +691,11 @@ impl Coordinator {
         };
         let repair = is_sent.then(|| self.transfers.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
-            let (digest, size) = digest_and_size(&*self.replica.cell(region, row)?);
+            let (digest, size) = digest_and_size(&*self.core.replica.cell(region, row)?);
             // What this node wrote since the question is no difference. What came from others may be outdated.
             let differs = answer.digest != digest
-                && (answer.digest != *asked || self.replica.has_learned_since(region, last_own));
+                && (answer.digest != *asked
+                    || self.core.replica.has_learned_since(region, last_own));
             if differs && size <= LEVELLED {
                 differing.push(row.clone());
             } else if differs {
@@ -669,6 +708,23 @@ impl Coordinator {
             large,
         })
     }
+
+    /// Reports a read under leases: their lessors count as having answered.
+    pub(super) fn reported_leased(
+        &self,
+        finished: Finished,
+        region: Region,
+        needed: usize,
+    ) -> Finished {
+        let mut nodes = vec![self.core.view.load().me];
+        nodes.extend(self.leases.lessors(region));
+        nodes.truncate(needed);
+        let mut finished = self.core.reported(finished, region, needed, nodes);
+        if let Reply::Map(pairs) = &mut finished.reply {
+            pairs.push((Reply::bulk("leased"), Reply::Int(1)));
+        }
+        finished
+    }
 }
 
 /// Of a head row: the digest of the key's other rows here, and how many they are.
@@ -679,4 +735,18 @@ fn digest_and_size(head: &Cell) -> (u128, u64) {
             local.parts.iter().map(|part| part.rows).sum(),
         )
     })
+}
+
+/// The rows of a command's keys, each once, however often it is named: a delta has no row twice.
+pub(super) fn rows_of(region: Region, task: &Task) -> Vec<Bytes> {
+    let mut rows: Vec<Bytes> = task
+        .call()
+        .keys()
+        .map(|key| RowKey::head(region.db, key))
+        .collect();
+    if rows.len() > 1 {
+        rows.sort_unstable();
+        rows.dedup();
+    }
+    rows
 }

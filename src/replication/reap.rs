@@ -15,24 +15,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use tokio::time::timeout;
 
-use super::lost_copies::Healing;
+use super::lost_copies::{Healing, LostCopies};
+use super::pubsub::events::Noted;
 use super::quorum::to_meet_all;
 use super::read::Asking;
 use super::step::{entry, leftovers, takeover};
 use super::write::fan_out::Nodes;
-use super::{Coordinator, Task, arguments};
+use super::{Coordinator, CoordinatorCore, Task, arguments};
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
-use crate::commands::resolve;
+use crate::commands::{events, resolve};
 use crate::env::blocking;
 use crate::model::look::has_expired_part;
-use crate::model::{Fault, RowKey};
+use crate::model::{Draft, Fault, RowKey};
 use crate::peer::{Request, Response};
-use crate::replica::{Expired, Intake};
+use crate::replica::Expired;
+use crate::replication::read::rows_of;
 
 /// Keys that one turn reaps in one region: at least, and at most. It takes one more for each millisecond that it is
 /// behind, to keep up with many connections that each write a pipeline in their turns.
@@ -44,39 +45,45 @@ const SIDE_BY_SIDE: usize = 8;
 /// answer are left out.
 type Strays = BTreeMap<NodeId, BTreeSet<Region>>;
 
+/// Deletes expired keys in the regions that this node coordinates.
+#[derive(Clone, Copy)]
+pub struct Reaper<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    lost_copies: &'a LostCopies,
+    core: &'a CoordinatorCore,
+}
+
 impl Coordinator {
+    pub fn reaper(self: &Arc<Self>) -> Reaper<'_> {
+        Reaper {
+            coordinator: self,
+            lost_copies: &self.lost_copies,
+            core: &self.core,
+        }
+    }
+}
+
+impl Reaper<'_> {
     /// Notes members that have restarted or left. Must be called regularly, also while nothing is
     /// reaped.
-    pub fn note_lost_copies(&self) {
-        self.lost_copies.observe(&self.view.load());
-    }
-
-    /// Whether steps in a region delete the expired keys that they meet: its fence covers every acknowledged extension.
-    pub(super) fn decides_expiry(&self, region: Region) -> bool {
-        let view = self.view.load();
-        let owners = view.ring.owner_count(region);
-        let need = self.quorums.write_all(region.db, owners);
-        view.has_steps()
-            && region.db != Db::OWN
-            && need.replicas > owners / 2
-            && self.replica.intake().takes(Intake::Removals)
-            && (need.strict
-                || !view.has_stand_ins(region)
-                || self.lost_copies.healing() == Healing::Confirmed)
+    pub fn note_lost_copies(self) {
+        self.lost_copies.observe(&self.core.view.load());
     }
 
     /// Whether a read has to be a step, because something of its keys has expired.
-    pub(super) fn has_to_reap(&self, region: Region, task: &Task) -> bool {
+    pub(super) fn has_to_reap(self, region: Region, task: &Task) -> bool {
         let has_expired = |row: &Bytes| {
-            self.replica
+            self.core
+                .replica
                 .cell(region, row)
-                .is_ok_and(|cell| has_expired_part(&cell, self.env.now_ms()))
+                .is_ok_and(|cell| has_expired_part(&cell, self.core.env.now_ms()))
         };
-        self.rows_of(region, task).iter().any(has_expired) && self.decides_expiry(region)
+        rows_of(region, task).iter().any(has_expired)
+            && self.lost_copies.decides_expiry(self.coordinator, region)
     }
 
     /// Asks all members whether they hold rows for the owners of this node's regions.
-    async fn confirm_healing(&self, view: &ClusterView) {
+    async fn confirm_healing(self, view: &ClusterView) {
         let own = view
             .ring
             .partitions()
@@ -84,12 +91,12 @@ impl Coordinator {
             .filter(|it| view.coordinator(*it) == Some(view.me));
         let regions: Vec<Region> = own
             .flat_map(|partition| {
-                (0..self.databases).map(move |db| Region {
+                (0..self.core.databases).map(move |db| Region {
                     db: Db(db as u8),
                     partition,
                 })
             })
-            .filter(|region| !self.quorums.is_strict(region.db))
+            .filter(|region| !self.core.quorums.is_strict(region.db))
             .collect();
         let strays = self.strays(view, &regions).await;
         let has_none = |node: &NodeId| {
@@ -107,19 +114,20 @@ impl Coordinator {
     }
 
     /// Has steps meet expired keys. Returns whether all have ended well.
-    async fn reap_by_steps(self: &Arc<Self>, db: Db, expired: &[Expired]) -> bool {
-        let looks = expired.iter().map(|Expired { key, .. }| async move {
+    async fn reap_by_steps(self, db: Db, expired: &[Expired]) -> bool {
+        let reads = expired.iter().map(|Expired { key, .. }| async move {
             let args = arguments([Bytes::from_static(b"TYPE"), key.clone()]);
             let task = Task::new(resolve(&args).ok()?, args, db, Quorum::PLAIN);
-            Some(self.finish(self.start(task)).await).filter(|finished| !finished.reply.is_error())
+            Some(self.coordinator.finish(self.coordinator.start(task)).await)
+                .filter(|finished| !finished.reply.is_error())
         });
-        join_all(looks).await.iter().all(Option::is_some)
+        join_all(reads).await.iter().all(Option::is_some)
     }
 
     /// Deletes some of what has expired where this node coordinates. Clocks of others may differ by `skew` from its own.
     /// Returns whether there was more than a turn takes.
-    pub async fn reap(self: &Arc<Self>, skew: Duration) -> bool {
-        let view = self.view.load_full();
+    pub async fn reap(self, skew: Duration) -> bool {
+        let view = self.core.view.load_full();
         if view.has_steps() && self.lost_copies.healing() == Healing::Likely {
             self.confirm_healing(&view).await;
         }
@@ -128,18 +136,23 @@ impl Coordinator {
         let late = if view.is_alone() {
             Duration::ZERO
         } else {
-            skew + self.timeout
+            skew + self.core.timeout
         };
-        let now = self.env.now_ms().saturating_sub(late.as_millis() as u64);
+        let now = self
+            .core
+            .env
+            .now_ms()
+            .saturating_sub(late.as_millis() as u64);
         let is_due = |region: &Region| {
-            let first = self.replica.tally(*region).next_deadline;
+            let first = self.core.replica.tally(*region).next_deadline;
             first != 0 && first <= now && view.coordinator(region.partition) == Some(view.me)
         };
         let due = self
+            .core
             .replica
             .regions()
             .filter(is_due)
-            .filter(|region| self.terms.is_authoritative_in(*region));
+            .filter(|region| self.coordinator.terms.is_authoritative_in(*region));
         let due: Vec<Region> = due
             .filter(|region| self.may_know_all(&view, *region))
             .collect();
@@ -170,7 +183,7 @@ impl Coordinator {
     }
 
     async fn reap_region(
-        self: &Arc<Self>,
+        self,
         view: &ClusterView,
         region: Region,
         now: u64,
@@ -179,26 +192,27 @@ impl Coordinator {
         // An extension may be only an intent, which a takeover finds and a row's answer does not show.
         let fence = match view
             .has_steps()
-            .then(|| takeover::term_or_begin(self, region))
+            .then(|| takeover::term_or_begin(self.coordinator, region))
         {
             Some(None) => return Ok(false),
-            None if leftovers::are_in(self, view, region) => return Ok(false),
+            None if leftovers::are_in(self.coordinator, view, region) => return Ok(false),
             term => term.flatten().map(|term| (region, term)),
         };
-        let behind = now.saturating_sub(self.replica.tally(region).next_deadline);
+        let behind = now.saturating_sub(self.core.replica.tally(region).next_deadline);
         let batch = BATCH.0 + behind.min((BATCH.1 - BATCH.0) as u64) as usize;
-        let replica = self.replica.clone();
-        let expired = blocking(&*self.env, move || replica.expired(region, now, batch)).await;
+        let replica = self.core.replica.clone();
+        let expired = blocking(&*self.core.env, move || replica.expired(region, now, batch)).await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
-        if !self.hear_of(view, region, &expired, strays).await?
-            || !takeover::confirm(self, fence.as_slice()).await
-            || self.decides_expiry(region) && !self.reap_by_steps(region.db, &expired).await
+        if !self.merge_expired(view, region, &expired, strays).await?
+            || !takeover::confirm(self.coordinator, fence.as_slice()).await
+            || self.lost_copies.decides_expiry(self.coordinator, region)
+                && !self.reap_by_steps(region.db, &expired).await
         {
             return Ok(false);
         }
         for Expired { key, fields } in expired {
-            let Some(_guard) = entry::try_lock(self, region.db, &key) else {
+            let Some(_guard) = entry::try_lock(self.coordinator, region.db, &key) else {
                 continue;
             };
             self.reap_key(region, now, |draft| {
@@ -210,8 +224,8 @@ impl Coordinator {
 
     /// Merges the peers' versions of keys that have expired here. Returns whether this node now
     /// knows all acknowledged writes to them.
-    async fn hear_of(
-        self: &Arc<Self>,
+    async fn merge_expired(
+        self,
         view: &ClusterView,
         region: Region,
         expired: &[Expired],
@@ -234,15 +248,19 @@ impl Coordinator {
         let asking = Asking {
             others: others.len(),
             candidates: others,
-            timeout: self.timeout,
+            timeout: self.core.timeout,
             repairs: false,
         };
-        let heard = self.hear_rows(region, &rows, &asking).await?;
-        Ok(self.knows_all(view, region, &heard, strays))
+        let (responders, _) = self
+            .coordinator
+            .reader
+            .merge_from_peers(region, &rows, &asking)
+            .await?;
+        Ok(self.knows_all(view, region, &responders, strays))
     }
 
     /// Whether it is worth while to ask: enough others are live.
-    fn may_know_all(&self, view: &ClusterView, region: Region) -> bool {
+    fn may_know_all(self, view: &ClusterView, region: Region) -> bool {
         let live: Nodes = view
             .nodes
             .keys()
@@ -257,24 +275,25 @@ impl Coordinator {
     /// it. Elsewhere any W nodes may have acknowledged something, stand-ins among them: so fewer
     /// than W may be unheard.
     fn knows_all(
-        &self,
+        self,
         view: &ClusterView,
         region: Region,
-        heard: &[NodeId],
+        responders: &[NodeId],
         strays: &Strays,
     ) -> bool {
-        let write = usize::from(self.quorums.write_of(region.db)).max(1);
-        let is_heard = |node: &NodeId| {
+        let write = usize::from(self.core.quorums.write_of(region.db)).max(1);
+        let has_responded = |node: &NodeId| {
             if *node == view.me {
-                !self.replica.identity().is_amnesiac()
+                !self.core.replica.identity().is_amnesiac()
             } else {
-                heard.contains(node)
+                responders.contains(node)
             }
         };
-        if self.quorums.is_strict(region.db) {
+        if self.core.quorums.is_strict(region.db) {
             let mut owner_sets =
                 [view.ring.owners_of(region), view.pending_owners(region)].into_iter();
-            let is_met = |owners: &[NodeId]| owners.iter().filter(|node| is_heard(node)).count();
+            let is_met =
+                |owners: &[NodeId]| owners.iter().filter(|node| has_responded(node)).count();
             return owner_sets.all(|owners| {
                 owners.is_empty() || is_met(owners) >= to_meet_all(owners.len(), write)
             });
@@ -289,30 +308,30 @@ impl Coordinator {
             .preference(region.partition)
             .iter()
             .filter(|node| !view.nodes.contains_key(node));
-        let mut unheard: BTreeSet<NodeId> = view
+        let mut unanswered: BTreeSet<NodeId> = view
             .nodes
             .keys()
             .chain(removed)
-            .filter(|node| !is_heard(node) && !has_nothing(node))
+            .filter(|node| !has_responded(node) && !has_nothing(node))
             .copied()
             .collect();
-        if !unheard.is_empty() {
+        if !unanswered.is_empty() {
             // A node that has lost its disk recovers only what it owns, and only from other owners
             // and the stand-ins that are up.
-            let lacks_stand_in = unheard.iter().any(|node| !holders.contains(node));
+            let lacks_stand_in = unanswered.iter().any(|node| !holders.contains(node));
             let restarted = self.lost_copies.restarted(view).into_iter();
-            unheard.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));
-            unheard.extend(self.lost_copies.removed(view));
+            unanswered.extend(restarted.filter(|node| lacks_stand_in || !holders.contains(node)));
+            unanswered.extend(self.lost_copies.removed(view));
         }
-        unheard.len() < write.min(view.ring.owner_count(region).max(1))
+        unanswered.len() < write.min(view.ring.owner_count(region).max(1))
     }
 
     /// What others hold of those of these regions that they do not own.
-    async fn strays(&self, view: &ClusterView, regions: &[Region]) -> Strays {
+    async fn strays(self, view: &ClusterView, regions: &[Region]) -> Strays {
         let loose = || {
             regions
                 .iter()
-                .filter(|region| !self.quorums.is_strict(region.db))
+                .filter(|region| !self.core.quorums.is_strict(region.db))
         };
         let asked = view
             .nodes
@@ -324,18 +343,42 @@ impl Coordinator {
                 let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
                 (!foreign.is_empty()).then_some(async move {
                     let request = Request::Roots(foreign.into_iter().collect());
-                    match timeout(self.timeout, self.env.call(node, &request)).await {
-                        Ok(Ok(Response::Roots {
-                            regions,
-                            votes: true,
-                        })) => Some((
-                            node,
-                            regions.into_iter().map(|(region, ..)| region).collect(),
-                        )),
+                    match self.core.ask(node, &request).await? {
+                        Response::Roots { regions, votes } if votes => {
+                            Some((node, regions.into_iter().map(|it| it.0).collect()))
+                        }
                         _ => None,
                     }
                 })
             });
         join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Has `reap` delete what has ended of a key, or of its fields, tells the other owners of that, and subscribers.
+    pub fn reap_key(
+        self,
+        region: Region,
+        now: u64,
+        reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
+    ) -> Result<(), Fault> {
+        let has_events = self.coordinator.publisher.classes().any();
+        let mut noted = Noted::default();
+        let reap = |draft: &mut Draft| {
+            if has_events {
+                draft.save();
+            }
+            reap(draft)?;
+            noted.expired = draft.outlived();
+            noted.events = events::of_reaping(draft);
+            Ok::<(), Fault>(())
+        };
+        self.core.replica.update(
+            region,
+            now,
+            reap,
+            Some(|delta, _| self.coordinator.replicator.replicate(delta)),
+        )?;
+        self.coordinator.publisher.publish_noted(noted);
+        Ok(())
     }
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::{Coordinator, Finished};
+use super::{CoordinatorCore, Finished};
 use crate::base::id::{NodeId, Region};
 use crate::resp::Reply;
 
-impl Coordinator {
+impl CoordinatorCore {
     /// How a node is called: its name, or its id where that is not known.
     pub(super) fn name_of(&self, node: NodeId) -> String {
         let name = self
@@ -16,23 +16,6 @@ impl Coordinator {
             .get(&node)
             .map(|standing| standing.member.name.clone());
         name.unwrap_or_else(|| node.to_string())
-    }
-
-    /// Reports a read under leases: their lessors count as having answered.
-    pub(super) fn reported_leased(
-        &self,
-        finished: Finished,
-        region: Region,
-        needed: usize,
-    ) -> Finished {
-        let mut nodes = vec![self.view.load().me];
-        nodes.extend(self.leases.lessors(region));
-        nodes.truncate(needed);
-        let mut finished = self.reported(finished, region, needed, nodes);
-        if let Reply::Map(pairs) = &mut finished.reply {
-            pairs.push((Reply::bulk("leased"), Reply::Int(1)));
-        }
-        finished
     }
 
     /// The reply, as a map that also says which replicas answered: those that have a write, or were read. An error stays

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::step::locks::{Guard, Mode};
 use super::step::{entry, leftovers, resend};
 use super::trace::{self, Step};
-use super::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
-use crate::base::id::Db;
-use crate::base::id::{NodeId, Region};
+use super::{Coordinator, CoordinatorCore, Finished, MANY_ARGUMENTS, Started, Task};
+use crate::base::id::{Db, NodeId, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::cluster::ClusterView;
 use crate::commands::core::modules::OLD_MEMBER;
@@ -58,9 +58,10 @@ impl Coordinator {
     /// Starts a command of several regions: as one step where that is possible, and otherwise key by key.
     fn start_across(self: &Arc<Self>, task: Task, regions: KeyRegions) -> Started {
         let this = self.clone();
-        self.start_step(task, ClientMode::Standalone, move |task| {
-            this.start_key_by_key(task, &regions)
-        })
+        self.multi_key()
+            .start_step(task, ClientMode::Standalone, move |task| {
+                this.start_key_by_key(task, &regions)
+            })
     }
 
     /// Runs a command to its end.
@@ -106,7 +107,7 @@ impl Coordinator {
         match self.onwards_in(&view, region, &task) {
             Onwards::Here => {
                 trace::note(Step::Coordinates(region.partition));
-                self.note_who_is_away(&view, region);
+                trace::note_absent_owners(&view, region);
             }
             Onwards::Elsewhere => {
                 let entered = match self.load.admit(&view, &task.args) {
@@ -121,10 +122,10 @@ impl Coordinator {
             }
             Onwards::Nowhere(why) => return Started::Done(Finished::not_done(why)),
         }
-        if self.scripts.running.holding(region).is_some() {
+        if self.scripts.running().holding(region).is_some() {
             let this = self.clone();
             return Started::Later(Box::pin(async move {
-                match this.scripts.running.wait_for(region).await {
+                match this.scripts.running().wait_for(region).await {
                     Ok(()) => this.run_streamed(task).await,
                     Err(busy) => busy.into(),
                 }
@@ -149,7 +150,7 @@ impl Coordinator {
             let note = |key: &Bytes| self.replica.access_stats().note(task.db, key, now, writes);
             match task.spec.keys.single(&task.args) {
                 Some(key) => note(key),
-                None => self.keys_of(&task).for_each(note),
+                None => task.call().keys().for_each(note),
             }
         }
         if view.is_sole(region) || task.hops > MAX_HOPS {
@@ -187,43 +188,13 @@ impl Coordinator {
         task: Task,
     ) -> Started {
         match task.spec.run {
-            Handler::Read(read) => self.start_read(view, region, task, read),
+            Handler::Read(read) => self.reader.start_read(view, region, task, read),
             Handler::Write(_) if self.feeds.gate.is_closed() => self.start_after_gate(task),
             Handler::Write(write) => self.waiters.serving(region, task, |task| {
-                self.start_write(view, region, task, write)
+                self.writer
+                    .start_write(view, region, task, write, || Router(self.clone()))
             }),
             _ => Started::Done(Finished::not_done("this command concerns no key")),
-        }
-    }
-
-    /// Where a command goes from here.
-    pub(super) fn onwards(&self, region: Region, task: &Task) -> Onwards {
-        self.onwards_in(&self.view.load(), region, task)
-    }
-
-    fn onwards_in(&self, view: &ClusterView, region: Region, task: &Task) -> Onwards {
-        let Some(coordinator) = view.coordinator(region.partition) else {
-            return Onwards::Nowhere("no replica of this key is reachable");
-        };
-        if coordinator == view.me {
-            return Onwards::Here;
-        }
-        // The sender does not see that node, or sees another one first: this node may know better.
-        let ready = view
-            .nodes
-            .get(&coordinator)
-            .is_some_and(|node| node.health.ready || node.via.is_some());
-        if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
-            return Onwards::Elsewhere;
-        }
-        if view
-            .replica_slots(region)
-            .iter()
-            .any(|replica_slot| replica_slot.node == view.me)
-        {
-            Onwards::Here
-        } else {
-            Onwards::Nowhere("this node holds no replica of this key")
         }
     }
 
@@ -301,13 +272,13 @@ impl Coordinator {
                 ) => {
                     let unfold = |reply| {
                         if quorum.trace {
-                            self.unfold(reply)
+                            trace::absorb(reply)
                         } else {
                             reply
                         }
                     };
                     let finished = Finished::received(response, unfold).unwrap_or_else(misanswered);
-                    trace::note(Step::Heard(node));
+                    trace::note(Step::Answered(node));
                     // It was not begun in time because large work was ahead of it.
                     let was_held_up = finished.outcome
                         == CommandOutcome::NotDone(Obstacle::TooLate)
@@ -421,7 +392,7 @@ impl Coordinator {
             };
         }
         let mut regions = SmallVec::new();
-        for key in self.keys_of(task) {
+        for key in task.call().keys() {
             if key.len() > MAX_KEY_BYTES {
                 return Regions::TooLong;
             }
@@ -434,14 +405,59 @@ impl Coordinator {
             _ => Regions::Many(regions),
         }
     }
+}
 
-    /// Keys of a command, in order.
-    pub(super) fn keys_of<'t>(&self, task: &'t Task) -> impl Iterator<Item = &'t Bytes> + use<'t> {
-        task.spec
-            .keys
-            .positions(&task.args)
-            .into_iter()
-            .filter_map(|at| task.args.get(at))
+impl CoordinatorCore {
+    /// Where a command goes from here.
+    pub(super) fn onwards(&self, region: Region, task: &Task) -> Onwards {
+        self.onwards_in(&self.view.load(), region, task)
+    }
+
+    fn onwards_in(&self, view: &ClusterView, region: Region, task: &Task) -> Onwards {
+        let Some(coordinator) = view.coordinator(region.partition) else {
+            return Onwards::Nowhere("no replica of this key is reachable");
+        };
+        if coordinator == view.me {
+            return Onwards::Here;
+        }
+        // The sender does not see that node, or sees another one first: this node may know better.
+        let ready = view
+            .nodes
+            .get(&coordinator)
+            .is_some_and(|node| node.health.ready || node.via.is_some());
+        if task.hops == 0 || (task.hops < MAX_HOPS && ready) {
+            return Onwards::Elsewhere;
+        }
+        if view
+            .replica_slots(region)
+            .iter()
+            .any(|replica_slot| replica_slot.node == view.me)
+        {
+            Onwards::Here
+        } else {
+            Onwards::Nowhere("this node holds no replica of this key")
+        }
+    }
+}
+
+/// The only access that an unfenced write has to its coordinator, for when it cannot be evaluated at once.
+pub(super) struct Router(Arc<Coordinator>);
+
+impl Router {
+    /// Sends the write to the node that has become its coordinator.
+    pub async fn forward(&self, region: Region, task: &mut Task) -> Finished {
+        self.0.forward(region, task).await
+    }
+
+    /// Locks the write's keys against steps, and waits until no long work holds them. Returns `None` after the deadline.
+    pub async fn lock(&self, region: Region, task: &Task, deadline: Instant) -> Option<Guard> {
+        let Router(coordinator) = self;
+        let guard =
+            entry::lock(coordinator, entry::key_ids(task), Mode::Exclusive, deadline).await?;
+        coordinator
+            .await_keys(region, || coordinator.key_set(task))
+            .await;
+        Some(guard)
     }
 }
 

@@ -6,22 +6,28 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
 use tokio::time::error::Elapsed;
+use tokio::time::{Instant, timeout};
 
-use super::Finished;
-use super::Started;
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use super::tracking::Tracking;
 use super::under_way::{Progress, UnderWay};
+use super::{Finished, Started};
 use crate::base::id::{Db, NodeId, Region};
+use crate::base::timeouts::replication::FRESH_VIEW;
 use crate::cluster::{ClusterView, Health};
+use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::env::Env;
+use crate::peer::{Request, Response};
 use crate::replica::Replica;
-use crate::storage::Ticket;
+use crate::storage::{StoreError, Ticket};
 
 /// The throughput assumed of the slowest supported network and disk: 10 MB a second.
 const LEAST_BYTES_PER_MICRO: u64 = 10;
@@ -38,6 +44,8 @@ pub struct CoordinatorCore {
     pub view: ArcSwap<ClusterView>,
     /// When the view was last replaced.
     swapped: Mutex<Instant>,
+    /// Notified when the view is replaced, and when this node becomes authoritative.
+    standing_changed: Notify,
     /// R and W.
     pub quorums: Quorums,
     /// How many databases there are.
@@ -65,11 +73,11 @@ impl CoordinatorCore {
     ) -> Arc<CoordinatorCore> {
         replica.allow_module_types(view.has_module_types());
         let progress = Progress::new(timeout);
-        let (tell, aside) = (progress.clone(), env.clone());
+        let (reporter, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
-            let under_way = tell.begin(region);
+            let in_progress = reporter.begin(region);
             aside.step_aside();
-            Box::new(under_way)
+            Box::new(in_progress)
         }));
         Arc::new(CoordinatorCore {
             tracking: Tracking::new(env.clone(), replica.clone(), &view, timeout),
@@ -79,6 +87,7 @@ impl CoordinatorCore {
             replica,
             view: ArcSwap::from_pointee(view),
             swapped: Mutex::new(Instant::now()),
+            standing_changed: Notify::new(),
             quorums,
             databases,
             timeout,
@@ -93,6 +102,16 @@ impl CoordinatorCore {
         self.view.store(view.clone());
         self.tracking.set_view(&view);
         *swapped = Instant::now();
+        self.notify_standing();
+    }
+
+    /// Resolves at the first change of the view or of this node's authority after this call.
+    pub(super) fn standing_changed(&self) -> Notified<'_> {
+        self.standing_changed.notified()
+    }
+
+    pub(super) fn notify_standing(&self) {
+        self.standing_changed.notify_waiters();
     }
 
     /// Sends each change and question by a call of its own, for simulations that tamper with single messages.
@@ -112,7 +131,11 @@ impl CoordinatorCore {
     /// just admitted, or made an owner, has yet to be heard, and a node that has just started hears
     /// of the others one by one.
     pub(super) fn is_view_fresh(&self) -> bool {
-        self.swapped.lock().elapsed() < self.timeout / 4
+        Instant::now() < self.view_fresh_until()
+    }
+
+    pub(super) fn view_fresh_until(&self) -> Instant {
+        *self.swapped.lock() + FRESH_VIEW.of(self.timeout)
     }
 
     /// How long to wait for an answer about a command: long ones take time to travel and to be stored.
@@ -185,5 +208,48 @@ impl CoordinatorCore {
             Ok(()) => finished,
             Err(error) => Finished::unknown(error),
         }
+    }
+
+    /// Whether this node's actor is its own beyond doubt.
+    pub(super) fn may_give_dots(&self) -> bool {
+        self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
+    }
+
+    /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
+    pub(in crate::replication) fn note_use(&self, db: Db, call: &Call, now: u64) {
+        if !call.spec.only_looks {
+            let stats = self.replica.access_stats();
+            call.keys()
+                .for_each(|key| stats.note(db, key, now, call.spec.counts_as_write()));
+        }
+    }
+
+    /// When a request that is sent now has to be answered.
+    pub(super) fn call_deadline(&self) -> Instant {
+        Instant::now() + self.timeout
+    }
+
+    /// Sends a request at once, and waits for the response until the peer timeout.
+    pub(super) fn ask(
+        &self,
+        node: NodeId,
+        request: &Request,
+    ) -> impl Future<Output = Option<Response>> + use<> {
+        timeout(self.timeout, self.env.call(node, request)).map(|answer| answer.ok()?.ok())
+    }
+
+    /// Sends a request to all live peers, and returns the responses that arrive in time.
+    pub(super) async fn ask_all(&self, request: &Request) -> Vec<Response> {
+        let view = self.view.load_full();
+        let is_asked = |node: &&NodeId| **node != view.me && view.is_live(**node);
+        let peers = view.nodes.keys().filter(is_asked);
+        let answers = join_all(peers.map(|node| self.ask(*node, request))).await;
+        answers.into_iter().flatten().collect()
+    }
+
+    /// Waits until the store has all changes that were submitted so far.
+    pub(super) async fn await_stored(&self) -> Result<(), StoreError> {
+        let committer = self.replica.committer();
+        committer.wait(committer.last()).await
     }
 }

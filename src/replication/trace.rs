@@ -54,7 +54,7 @@ pub(super) enum Step {
     /// The command has been run over the rows.
     Evaluated,
     /// So many other replicas are told, and its own store.
-    Tells(usize),
+    Replicates(usize),
     /// Its own store has the change.
     Stored,
     /// Another replica has it; a stand-in for that owner.
@@ -72,7 +72,7 @@ pub(super) enum Step {
     /// That one took long: the next is asked as well.
     Hedges,
     /// Another replica has answered.
-    Heard(NodeId),
+    Answered(NodeId),
     /// It takes over what another replica had and it had not, and sends what that one lacked.
     Repairs(NodeId),
     /// The reply does not wait for another replica that was asked or told.
@@ -177,15 +177,11 @@ impl Coordinator {
         trace: &Trace,
         started: Started,
     ) -> (Finished, Vec<TracedStep>) {
-        let finished = match started {
-            Started::Done(finished) => finished,
-            Started::Committed(finished, ticket) => {
-                let finished = self.committed(finished, ticket).await;
-                trace.add(Step::Stored);
-                finished
-            }
-            Started::Later(later) | Started::Replicating(later) => later.await,
-        };
+        let is_commit = matches!(started, Started::Committed(..));
+        let finished = self.finish(started).await;
+        if is_commit {
+            trace.add(Step::Stored);
+        }
         (finished, self.steps_of(trace))
     }
 
@@ -193,56 +189,20 @@ impl Coordinator {
     pub fn steps_of(&self, trace: &Trace) -> Vec<TracedStep> {
         let steps = trace.0.steps.lock().clone();
         let me = self.name_of(self.view.load().me);
-        let told = |(at, step): (Duration, Step)| match step {
-            Step::Elsewhere(told) => told,
+        let traced = |(at, step): (Duration, Step)| match step {
+            Step::Elsewhere(traced) => traced,
             step => TracedStep {
                 at_us: at.as_micros() as u64,
                 node: me.clone(),
-                what: self.words(&step),
+                what: self.describe(&step),
             },
         };
-        let mut all: Vec<TracedStep> = steps.into_iter().map(told).collect();
+        let mut all: Vec<TracedStep> = steps.into_iter().map(traced).collect();
         all.sort_by_key(|step| step.at_us);
         all
     }
 
-    /// Notes the owners that are away: the quorum is found without them.
-    pub(super) fn note_who_is_away(&self, view: &ClusterView, region: Region) {
-        if is_kept() {
-            let away = view
-                .ring
-                .owners_of(region)
-                .iter()
-                .filter(|owner| !view.is_live(**owner));
-            away.for_each(|owner| note(Step::Away(*owner)));
-        }
-    }
-
-    /// Takes the steps of another node out of its reply, and notes them as if they had happened on this node's clock.
-    pub(super) fn unfold(&self, reply: Reply) -> Reply {
-        let (reply, steps) = unfold(reply);
-        let _ = TRACE.try_with(|trace| {
-            // Estimate when the peer began: half of the unaccounted time is taken for the request's
-            // way there.
-            let now = trace.0.began.elapsed().as_micros() as u64;
-            let last = steps.last().map_or(0, |step| step.at_us);
-            let sent = trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
-                matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64)
-            });
-            let began = sent.map_or(0, |sent| {
-                sent + now.saturating_sub(sent).saturating_sub(last) / 2
-            });
-            for step in steps {
-                trace.add(Step::Elsewhere(TracedStep {
-                    at_us: began + step.at_us,
-                    ..step
-                }));
-            }
-        });
-        reply
-    }
-
-    fn words(&self, step: &Step) -> String {
+    fn describe(&self, step: &Step) -> String {
         let name = |node: &NodeId| self.name_of(*node);
         match step {
             Step::Begins => "has waited for its turn".to_owned(),
@@ -250,13 +210,13 @@ impl Coordinator {
             Step::Participant(node) => format!("locks and reads keys at {}", name(node)),
             Step::Prepared(parts) => format!("commits in {parts} partitions"),
             Step::SendsOn(node) => format!("sends it on to {}", name(node)),
-            Step::Elsewhere(told) => told.what.clone(),
+            Step::Elsewhere(traced) => traced.what.clone(),
             Step::Away(node) => format!("goes on without {}, which is away", name(node)),
             Step::Locked => "holds the lock of the region".to_owned(),
             Step::Evaluated => "has evaluated it".to_owned(),
-            Step::Tells(0) => "hands the change to its store".to_owned(),
-            Step::Tells(1) => "hands the change to its store and tells another".to_owned(),
-            Step::Tells(others) => {
+            Step::Replicates(0) => "hands the change to its store".to_owned(),
+            Step::Replicates(1) => "hands the change to its store and tells another".to_owned(),
+            Step::Replicates(others) => {
                 format!("hands the change to its store and tells {others} others")
             }
             Step::Stored => "its store has the change".to_owned(),
@@ -274,7 +234,7 @@ impl Coordinator {
             Step::Asks(node) => format!("asks {}", name(node)),
             Step::Leased => "holds leases, and asks nobody".to_owned(),
             Step::Hedges => "has waited long enough and asks one more".to_owned(),
-            Step::Heard(node) => format!("{} has answered", name(node)),
+            Step::Answered(node) => format!("{} has answered", name(node)),
             Step::Repairs(node) => format!("repairs what differed from {}", name(node)),
             Step::Leaves(node) => format!("does not wait for {}", name(node)),
             Step::Enough(1) => "has heard enough: 1 replica".to_owned(),
@@ -326,6 +286,43 @@ fn step_of(shown: Reply) -> Option<TracedStep> {
         node: text(node),
         what: text(what),
     })
+}
+
+/// Notes the owners that are away: the quorum is found without them.
+pub(super) fn note_absent_owners(view: &ClusterView, region: Region) {
+    if is_kept() {
+        let away = view
+            .ring
+            .owners_of(region)
+            .iter()
+            .filter(|owner| !view.is_live(**owner));
+        away.for_each(|owner| note(Step::Away(*owner)));
+    }
+}
+
+/// Takes the steps of another node out of its reply, and notes them as if they had happened on this node's clock.
+pub(super) fn absorb(reply: Reply) -> Reply {
+    let (reply, steps) = unfold(reply);
+    let _ = TRACE.try_with(|trace| {
+        // Estimate when the peer began: half of the unaccounted time is taken for the request's
+        // way there.
+        let now = trace.0.began.elapsed().as_micros() as u64;
+        let last = steps.last().map_or(0, |step| step.at_us);
+        let sent =
+            trace.0.steps.lock().iter().rev().find_map(|(at, step)| {
+                matches!(step, Step::SendsOn(_)).then(|| at.as_micros() as u64)
+            });
+        let began = sent.map_or(0, |sent| {
+            sent + now.saturating_sub(sent).saturating_sub(last) / 2
+        });
+        for step in steps {
+            trace.add(Step::Elsewhere(TracedStep {
+                at_us: began + step.at_us,
+                ..step
+            }));
+        }
+    });
+    reply
 }
 
 #[cfg(test)]

@@ -71,8 +71,8 @@ impl Vetted {
     }
 
     /// Leaves out the peers that were asked and not heard.
-    pub fn of_only(mut self, heard: &[NodeId]) -> Vetted {
-        self.by_peer.retain(|it| heard.contains(&it.peer));
+    pub fn of_only(mut self, responders: &[NodeId]) -> Vetted {
+        self.by_peer.retain(|it| responders.contains(&it.peer));
         self
     }
 

@@ -11,22 +11,32 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Coordinator;
 use super::wrote::{ConnectionWrites, DotSpan, Origin};
+use super::{Coordinator, CoordinatorCore};
 use crate::base::id::{ActorId, Db, NodeId, Partition, Region};
+use crate::base::timeouts::replication::{LOCAL_SYNC, WAIT_POLL};
 use crate::causality::{Clock, Dot};
 use crate::peer::{PeerRefusal, Request, Response, StepRequest, StepResponse};
 use crate::resp::Reply;
 
-/// The longest pause before owners that did not have it are asked again.
-const PAUSE: Duration = Duration::from_millis(20);
-
 /// A connection's database and writes.
 type Waiter<'a> = (Db, &'a ConnectionWrites);
 
+/// Counts the replicas that have a connection's writes.
+#[derive(Clone, Copy)]
+pub struct CopyCounter<'a> {
+    core: &'a CoordinatorCore,
+}
+
 impl Coordinator {
+    pub fn copy_counter(&self) -> CopyCounter<'_> {
+        CopyCounter { core: &self.core }
+    }
+}
+
+impl CopyCounter<'_> {
     /// `WAIT`.
-    pub(super) async fn wait(&self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
+    pub(super) async fn wait(self, waiter: Waiter<'_>, replicas: i64, timeout_ms: u64) -> Reply {
         Reply::Int(
             self.replicas_with(waiter, replicas, timeout_ms, false)
                 .await,
@@ -35,14 +45,14 @@ impl Coordinator {
 
     /// `WAITAOF`.
     pub(super) async fn wait_aof(
-        &self,
+        self,
         waiter: Waiter<'_>,
         local: i64,
         replicas: i64,
         timeout_ms: u64,
     ) -> Reply {
         let timeout = if timeout_ms == 0 {
-            self.timeout * 10
+            LOCAL_SYNC.of(self.core.timeout)
         } else {
             Duration::from_millis(timeout_ms)
         };
@@ -54,7 +64,7 @@ impl Coordinator {
     /// How many replicas besides one, stand-ins among them, have each of the writes: as soon as that is `wanted`, or when
     /// the time is over (0: never). `synced` asks for disks.
     async fn replicas_with(
-        &self,
+        self,
         (db, writes): Waiter<'_>,
         wanted: i64,
         timeout_ms: u64,
@@ -62,9 +72,9 @@ impl Coordinator {
     ) -> i64 {
         let deadline = (timeout_ms > 0).then(|| Instant::now() + Duration::from_millis(timeout_ms));
         // An owner applies a step a moment after its reply.
-        let (mut open, mut pause) = (writes.open(synced), PAUSE / 16);
+        let (mut open, mut pause) = (writes.open(synced), WAIT_POLL / 16);
         loop {
-            let limit = deadline.unwrap_or_else(|| Instant::now() + self.timeout);
+            let limit = deadline.unwrap_or_else(|| self.core.call_deadline());
             let mut counts = Vec::new();
             for (origin, span) in &mut open {
                 counts.push(self.count_copies(writes, *origin, span, synced, limit));
@@ -73,6 +83,7 @@ impl Coordinator {
                 // Nothing was written: every replica has all of it.
                 let partition = Partition(0);
                 return self
+                    .core
                     .view
                     .load()
                     .live_holders(Region { db, partition })
@@ -83,13 +94,13 @@ impl Coordinator {
                 return have;
             }
             sleep(pause).await;
-            pause = PAUSE.min(pause * 2);
+            pause = WAIT_POLL.min(pause * 2);
         }
     }
 
     /// How many distinct nodes in the region's replica slots have confirmed by `limit` that they have a span.
     async fn count_copies(
-        &self,
+        self,
         writes: &ConnectionWrites,
         origin: Origin,
         span: &mut DotSpan,
@@ -98,7 +109,7 @@ impl Coordinator {
     ) -> u8 {
         let (region, actor) = origin;
         let (nodes, owners) = {
-            let view = self.view.load();
+            let view = self.core.view.load();
             let nodes: BTreeSet<NodeId> = view
                 .replica_slots(region)
                 .iter()
@@ -123,14 +134,14 @@ impl Coordinator {
             ));
         }
         let answers = join_all(asked).await.into_iter().zip(nodes);
-        let (clocks, heard): (Vec<Clock>, Vec<NodeId>) = answers
+        let (clocks, responders): (Vec<Clock>, Vec<NodeId>) = answers
             .filter_map(|(dots, node)| Some((dots.ok()??, node)))
             .unzip();
         let mut due = Clock::new();
         due.add_interval(actor, span.first, span.last);
         let mut is_lost = false;
         let nowhere = clocks.iter().fold(due.clone(), |left, it| left.without(it));
-        let answered: Vec<NodeId> = heard
+        let answered: Vec<NodeId> = responders
             .into_iter()
             .filter(|node| owners.contains(node))
             .collect();
@@ -162,21 +173,23 @@ impl Coordinator {
     }
 
     /// Whether this node issues the dots of an actor, and has all that it has acknowledged.
-    pub(super) fn is_actor(&self, actor: ActorId) -> bool {
-        self.replica.actor() == actor
-            && self.may_give_dots()
-            && !self.replica.identity().is_amnesiac()
+    pub(super) fn is_actor(self, actor: ActorId) -> bool {
+        self.core.replica.actor() == actor
+            && self.core.may_give_dots()
+            && !self.core.replica.identity().is_amnesiac()
     }
 
-    async fn is_actor_among(&self, actor: ActorId, nodes: &[NodeId]) -> bool {
+    async fn is_actor_among(self, actor: ActorId, nodes: &[NodeId]) -> bool {
         let (view, request) = (
-            self.view.load_full(),
+            self.core.view.load_full(),
             Request::Step(Box::new(StepRequest::IsActor { actor })),
         );
         let peers = nodes
             .iter()
             .filter(|node| **node != view.me && view.has_steps());
-        let calls: Vec<_> = peers.map(|node| self.env.call(*node, &request)).collect();
+        let calls: Vec<_> = peers
+            .map(|node| self.core.env.call(*node, &request))
+            .collect();
         let is_yes =
             |answer| matches!(answer, Ok(Response::Step(it)) if matches!(*it, StepResponse::Done));
         nodes.contains(&view.me) && self.is_actor(actor)
@@ -185,7 +198,7 @@ impl Coordinator {
 
     /// A clock with those dots of a span that a node has, if it answers.
     async fn dots_at(
-        &self,
+        self,
         node: NodeId,
         (region, actor): Origin,
         span: DotSpan,
@@ -193,14 +206,14 @@ impl Coordinator {
         limit: Instant,
     ) -> Option<Clock> {
         let dot = Dot::new(actor, span.last);
-        let is_here = node == self.view.load().me;
+        let is_here = node == self.core.view.load().me;
         let mut clock = Clock::new();
         if span.first == span.last {
             clock.add(dot);
         } else if is_here {
-            clock = self.replica.clock(region);
+            clock = self.core.replica.clock(region);
         } else {
-            match self.env.call(node, &Request::Snapshot(region)).await {
+            match self.core.env.call(node, &Request::Snapshot(region)).await {
                 Ok(Response::Snapshot(snapshot)) if synced => clock = snapshot.clock,
                 Ok(Response::Snapshot(snapshot)) => return Some(snapshot.clock),
                 _ => return None,
@@ -208,9 +221,10 @@ impl Coordinator {
         }
         // After the clock was read, so that the sync covers all of it.
         let has_last = if is_here {
-            self.replica.has(region, dot) && (!synced || self.synced(limit).await)
+            self.core.replica.has(region, dot) && (!synced || self.synced(limit).await)
         } else {
             match self
+                .core
                 .env
                 .call(
                     node,
@@ -231,12 +245,12 @@ impl Coordinator {
     }
 
     /// Whether all that is in memory here is on the disk by `limit`.
-    pub async fn synced(&self, limit: Instant) -> bool {
-        let committer = self.replica.committer().clone();
+    pub async fn synced(self, limit: Instant) -> bool {
+        let committer = self.core.replica.committer().clone();
         let last = committer.last();
         if committer.policy() == crate::storage::SyncPolicy::No {
             let sync = committer.clone();
-            crate::env::blocking(&*self.env, move || {
+            crate::env::blocking(&*self.core.env, move || {
                 sync.commit_pending();
                 sync.sync()
             })

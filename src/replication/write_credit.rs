@@ -5,7 +5,8 @@
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI64};
-use std::time::Duration;
+
+use crate::base::timeouts::replication::CREDIT_WAIT;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,9 +15,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// What an argument may add to the data beside its own bytes.
 const ARGUMENT_BYTES: usize = 24;
-/// After this long without a grant, writes go on and meet whatever holds up eviction. A store may take ten seconds to begin
-/// a compaction.
-const LONGEST_WAIT: Duration = Duration::from_secs(15);
 
 /// The bytes that this node's clients may still write.
 #[derive(Default)]
@@ -31,7 +29,7 @@ pub struct WriteCredit {
     empty_since: Mutex<Option<Instant>>,
     granted: Notify,
     /// Wakes the evictor.
-    pub turn_due: Notify,
+    turn_due: Notify,
 }
 
 impl WriteCredit {
@@ -87,10 +85,15 @@ impl WriteCredit {
             if self.try_spend(args) {
                 return;
             }
-            let deadline = *self.empty_since.lock().get_or_insert_with(Instant::now) + LONGEST_WAIT;
+            let deadline = *self.empty_since.lock().get_or_insert_with(Instant::now) + CREDIT_WAIT;
             if deadline <= Instant::now() || timeout_at(deadline, granted).await.is_err() {
                 return;
             }
         }
+    }
+
+    /// Wakes the evictor.
+    pub fn turn_due(&self) -> &Notify {
+        &self.turn_due
     }
 }

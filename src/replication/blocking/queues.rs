@@ -100,7 +100,7 @@ impl Queues {
         state.last += 1;
         // A client that lost its place may have missed a turn, so it retries at once.
         let turn = if again {
-            tell(sender, ALL)
+            wake(sender, ALL)
         } else {
             Turn::Awaited(sender)
         };
@@ -267,7 +267,7 @@ impl Waiter {
         let at = self.keys.iter().position(|known| known == key).unwrap_or(0) as u64;
         let mut turn = self.turn.lock();
         *turn = match std::mem::replace(&mut *turn, Turn::Taken) {
-            Turn::Awaited(sender) => tell(sender, at),
+            Turn::Awaited(sender) => wake(sender, at),
             Turn::Owed(other) if other != at => Turn::Owed(ALL),
             Turn::Taken | Turn::Owed(_) => Turn::Owed(at),
         };
@@ -287,14 +287,14 @@ impl Waiter {
     fn wait_on(&self, sender: oneshot::Sender<u64>) {
         let mut turn = self.turn.lock();
         *turn = match *turn {
-            Turn::Owed(at) => tell(sender, at),
+            Turn::Owed(at) => wake(sender, at),
             _ => Turn::Awaited(sender),
         };
         self.back.notify_one();
     }
 }
 
-fn tell(sender: oneshot::Sender<u64>, key: u64) -> Turn {
+fn wake(sender: oneshot::Sender<u64>, key: u64) -> Turn {
     // A client that no longer listens is removed when its turn times out.
     let _ = sender.send(key);
     Turn::Taken

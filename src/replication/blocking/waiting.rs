@@ -28,7 +28,6 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
@@ -37,9 +36,9 @@ use tokio::time::{sleep, timeout};
 
 use super::queues::{ALL, Queues, WaiterId, Wanted};
 use crate::base::id::{Db, NodeId, Region};
+use crate::base::timeouts::replication::{BLOCKED_TURN, REQUEUE_BACKOFF};
 use crate::causality::Cell;
 use crate::cluster::ClusterView;
-use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::waiting::Waits;
 use crate::env::Env;
@@ -50,12 +49,6 @@ use crate::replication::scripts::transaction::fingerprint;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
 use crate::resp::Reply;
-
-/// How long a client may take for its turn before the next has it, and how long a write waits for
-/// those it serves.
-const TURN: Duration = Duration::from_millis(250);
-/// Pauses before a place is asked for again that could not be had or was lost: at first, at most.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
 
 /// Gives waiting clients their places in the queues, and their turns.
 pub struct Waiters {
@@ -193,10 +186,7 @@ impl Waiters {
     /// The keys to which a write may add data for blocked clients: all but those that it waits for
     /// itself.
     fn fed_by(&self, task: &Task) -> Vec<Bytes> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+        let call = task.call();
         let awaited = task
             .spec
             .waits
@@ -227,7 +217,7 @@ impl Waiters {
             }
             drop(done);
         }));
-        async move { drop(timeout(TURN, served).await) }
+        async move { drop(timeout(BLOCKED_TURN, served).await) }
     }
 
     async fn serve_queue(&self, wanted: &Wanted, patient: bool) {
@@ -266,7 +256,7 @@ impl Waiters {
             };
             behind = waiter.place();
             waiter.call(key);
-            if timeout(TURN, waiter.back()).await.is_err() {
+            if timeout(BLOCKED_TURN, waiter.back()).await.is_err() {
                 self.queues.leave(waiter.who());
             }
             in_vain.extend(waiter.asked_in_vain());
@@ -286,7 +276,7 @@ impl Waiters {
 
     /// Serves keys that have changed without anybody having been served, and forgets clients that
     /// wait at nodes that are away. To be called about twice a second.
-    pub async fn mend_queues(self: &Arc<Self>) {
+    pub async fn repair_queues(self: &Arc<Self>) {
         if !self.queues.any() {
             return;
         }
@@ -310,10 +300,7 @@ impl Waiters {
 
     /// Takes a place in the queues of all keys that a command waits for.
     fn take_places(&self, task: &Task, waits: &Waits) -> Places {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+        let call = task.call();
         let view = self.core.view.load();
         let mut places = Vec::<Place>::new();
         let waiter = self.core.env.random();
@@ -463,7 +450,7 @@ impl Places {
 }
 
 /// Why a client goes on waiting, or does not.
-enum Looked {
+enum Tried {
     /// The command has a reply for the client.
     Found(Finished),
     /// There was nothing.
@@ -472,14 +459,14 @@ enum Looked {
     Unreached,
 }
 
-async fn look(coordinator: Arc<Coordinator>, task: Task) -> Looked {
+async fn try_command(coordinator: Arc<Coordinator>, task: Task) -> Tried {
     let finished = coordinator.run(task).await;
     match finished.outcome {
-        _ if is_nothing(&finished.reply) => Looked::Nothing,
+        _ if is_nothing(&finished.reply) => Tried::Nothing,
         CommandOutcome::NotDone(
             Obstacle::NoReplicas | Obstacle::Unavailable | Obstacle::TooLate,
-        ) => Looked::Unreached,
-        _ => Looked::Found(finished),
+        ) => Tried::Unreached,
+        _ => Tried::Found(finished),
     }
 }
 
@@ -512,7 +499,7 @@ pub async fn wait<E>(
         return Ok(current().run(task).await);
     };
     let mut ended = pin!(ended);
-    let mut pause = AGAIN.0;
+    let mut pause = REQUEUE_BACKOFF.0;
     let period = (waits.retry_after)(&task.call());
     let next_retry = || OptionFuture::from(period.map(sleep));
     let mut retry = pin!(next_retry());
@@ -521,30 +508,27 @@ pub async fn wait<E>(
         let queues = coordinator.waiters.queues.clone();
         let mut places = coordinator.waiters.take_places(&task, waits);
         // Data may have arrived before the client was queued.
-        let mut looked = look(coordinator, task.clone()).await;
+        let mut tried = try_command(coordinator, task.clone()).await;
         loop {
-            match looked {
-                Looked::Found(finished) => return Ok(finished),
-                Looked::Unreached => break,
-                Looked::Nothing => {}
+            match tried {
+                Tried::Found(finished) => return Ok(finished),
+                Tried::Unreached => break,
+                Tried::Nothing => {}
             }
             let turn = tokio::select! {
                 biased;
                 end = &mut ended => return Err(end),
                 turn = next_turn(&current, &queues, &mut places) => turn,
                 Some(()) = &mut retry => {
-                    looked = look(current(), task.clone()).await;
+                    tried = try_command(current(), task.clone()).await;
                     retry.set(next_retry());
                     continue;
                 }
             };
             let Some((place, key)) = turn else { break };
-            let call = Call {
-                spec: task.spec,
-                args: &task.args,
-            };
+            let call = task.call();
             let args = key.map_or_else(|| task.args.clone(), |key| (waits.alone)(&call, key));
-            looked = look(
+            tried = try_command(
                 current(),
                 Task {
                     args,
@@ -552,16 +536,16 @@ pub async fn wait<E>(
                 },
             )
             .await;
-            if matches!(looked, Looked::Nothing) {
+            if matches!(tried, Tried::Nothing) {
                 places.0[place].wait();
-                pause = AGAIN.0;
+                pause = REQUEUE_BACKOFF.0;
             }
         }
         drop(places);
         tokio::select! {
             biased;
             end = &mut ended => return Err(end),
-            () = sleep(pause) => pause = (pause * 2).min(AGAIN.1),
+            () = sleep(pause) => pause = (pause * 2).min(REQUEUE_BACKOFF.1),
         }
     }
 }

@@ -22,17 +22,16 @@ impl Coordinator {
     ///
     /// # Errors
     /// The write that failed. A part of a collection may be there then.
-    pub async fn write_anew(
+    pub async fn restore_key(
         self: &Arc<Self>,
         db: Db,
         key: &Bytes,
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
     ) -> Result<Option<bool>, Finished> {
-        let (task, mut rows) = (&task_in(db)?, Gathered::of(rows));
-        let read = self.over(&mut rows, task, |view| {
-            Ok((view.holds(key)?, view.image(key)?))
-        });
+        let (task, mut rows) = (task_in(db)?, Gathered::of(rows));
+        let fallback = self.key_by_key(&task);
+        let read = fallback.over(&mut rows, |view| Ok((view.holds(key)?, view.image(key)?)));
         let (holds, image) = read.map_err(unreadable)?;
         if holds.kind().is_none() {
             return Ok(None);
@@ -40,7 +39,7 @@ impl Coordinator {
         // The first page of a collection replaces the key in one write, so that readers do not find it missing.
         let mut overwrites = replace && image.is_none();
         if !overwrites {
-            let put = self.put_image(task, db, key, image.as_ref(), !replace);
+            let put = fallback.put_image(db, key, image.as_ref(), !replace);
             if put.await?.reply != Reply::Int(1) {
                 return Ok(Some(false));
             }
@@ -49,8 +48,8 @@ impl Coordinator {
         let mut ends = element_export::text_of(holds.ends);
         let flag = |is_set: bool| Bytes::from(if is_set { "1" } else { "0" });
         while let Some(first) = from {
-            let (page, next) = self
-                .over(&mut rows, task, |view| view.exported_elements(key, &first))
+            let (page, next) = fallback
+                .over(&mut rows, |view| view.exported_elements(key, &first))
                 .map_err(unreadable)?;
             from = next;
             if page.is_empty() {
@@ -66,14 +65,14 @@ impl Coordinator {
                 .into_iter()
                 .chain(page.iter().map(element_export::encode))
                 .collect();
-            self.run_internal(task, db, ".FILL", args).await?;
+            fallback.run_internal(db, ".FILL", args).await?;
         }
         // Otherwise all its elements have expired, and nothing was written.
         Ok((!overwrites).then_some(true))
     }
 
     /// Loads the function libraries in the rows of [`LIBRARIES_KEY`].
-    pub async fn write_libraries_anew(
+    pub async fn restore_libraries(
         self: &Arc<Self>,
         rows: Vec<(Bytes, Cell)>,
         replace: bool,
@@ -82,7 +81,8 @@ impl Coordinator {
         let (mut codes, mut from) = (Vec::new(), Some(Bytes::new()));
         while let Some(first) = from {
             let (page, next) = self
-                .over(&mut rows, &task, |view| {
+                .key_by_key(&task)
+                .over(&mut rows, |view| {
                     view.exported_elements(LIBRARIES_KEY, &first)
                 })
                 .map_err(unreadable)?;

@@ -2,17 +2,14 @@
 //! and the others are asked for just those members, so a LIMIT ends the work early and no set is
 //! held whole.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 
-use super::Gathered;
+use super::{Fallback, Gathered};
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::commands::Call;
 use crate::commands::core::spec::Handler;
 use crate::model::name::member_of;
-use crate::replication::{Coordinator, Finished, Task};
+use crate::replication::Finished;
 use crate::resp::Reply;
 
 /// One of the sets to intersect.
@@ -22,22 +19,18 @@ struct Input<'a> {
     count: i64,
 }
 
-impl Coordinator {
+impl Fallback<'_> {
     /// Counts the members that all keys have. Sorted sets are taken too if `kind` is theirs.
-    pub(super) async fn count_common(
-        self: &Arc<Self>,
-        task: &Task,
-        kind: Kind,
-    ) -> Result<Finished, Finished> {
-        if !self.is_well_formed(task) {
+    pub(super) async fn count_common(self, kind: Kind) -> Result<Finished, Finished> {
+        if !self.is_well_formed() {
             // Which error comes first depends on what the keys hold.
-            return self.read_gathered(task).await;
+            return self.read_gathered().await;
         }
-        let keys: Vec<&Bytes> = self.keys_of(task).collect();
-        let limit = limit_of(&task.args, keys.len());
+        let keys: Vec<&Bytes> = self.task.call().keys().collect();
+        let limit = limit_of(&self.task.args, keys.len());
         let mut inputs = Vec::with_capacity(keys.len());
         for key in keys {
-            inputs.push(self.measure(task, key, kind).await?);
+            inputs.push(self.measure(key, kind).await?);
         }
         inputs.sort_by_key(|input| input.count);
         let Some((smallest, others)) = inputs.split_first() else {
@@ -46,16 +39,14 @@ impl Coordinator {
         let mut common = 0;
         let mut from = Some(Bytes::new());
         while let Some(first) = from.filter(|_| common < limit) {
-            let (page, next) = self
-                .read_exported_elements(task, smallest.key, first)
-                .await?;
+            let (page, next) = self.read_exported_elements(smallest.key, first).await?;
             let mut members: Vec<Bytes> = page
                 .iter()
                 .filter(|element| element.tag == smallest.kind.tag())
                 .map(|element| member_of(&element.name))
                 .collect();
             for other in others {
-                members = self.members_among(task, other, members).await?;
+                members = self.members_among(other, members).await?;
             }
             common += members.len() as i64;
             from = next;
@@ -64,33 +55,25 @@ impl Coordinator {
     }
 
     /// Whether the command accepts its arguments when no key exists.
-    fn is_well_formed(&self, task: &Task) -> bool {
-        let Handler::Read(command) = task.spec.run else {
+    fn is_well_formed(self) -> bool {
+        let Handler::Read(command) = self.task.spec.run else {
             return false;
         };
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
-        self.over(&mut Gathered::default(), task, |view| command(&call, view))
+        let call = self.task.call();
+        self.over(&mut Gathered::default(), |view| command(&call, view))
             .is_ok()
     }
 
     /// Fails with WRONGTYPE if the key holds neither a set nor a collection of `kind`.
-    async fn measure<'a>(
-        self: &Arc<Self>,
-        task: &Task,
-        key: &'a Bytes,
-        kind: Kind,
-    ) -> Result<Input<'a>, Finished> {
+    async fn measure<'a>(self, key: &'a Bytes, kind: Kind) -> Result<Input<'a>, Finished> {
         let is_sorted = kind == Kind::Zset
-            && self.plain(task, "TYPE", [key.clone()]).await?.reply != Reply::status("set");
+            && self.plain("TYPE", [key.clone()]).await?.reply != Reply::status("set");
         let (kind, name) = if is_sorted {
             (Kind::Zset, "ZCARD")
         } else {
             (Kind::Set, "SCARD")
         };
-        match self.plain(task, name, [key.clone()]).await?.reply {
+        match self.plain(name, [key.clone()]).await?.reply {
             Reply::Int(count) => Ok(Input { key, kind, count }),
             _ => Err(Finished::not_done("a number of members was expected")),
         }
@@ -98,8 +81,7 @@ impl Coordinator {
 
     /// Those of `members` that the set has.
     async fn members_among(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         set: &Input<'_>,
         members: Vec<Bytes>,
     ) -> Result<Vec<Bytes>, Finished> {
@@ -112,7 +94,7 @@ impl Coordinator {
             "SMISMEMBER"
         };
         let args = [std::slice::from_ref(set.key), &members].concat();
-        let Reply::Array(answers) = self.plain(task, name, args).await?.reply else {
+        let Reply::Array(answers) = self.plain(name, args).await?.reply else {
             return Err(Finished::not_done("an answer for each member was expected"));
         };
         let present = members

@@ -32,7 +32,6 @@ use crate::commands::core::across::{Across, KeyByKey};
 use crate::commands::core::errors::{NO_SUCH_KEY, SYNTAX, WRONG_TYPE};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::spec::Handler;
-use crate::commands::events::Classes;
 use crate::commands::set::{Operation, combine};
 use crate::commands::stream::Reading;
 use crate::commands::zset::Scored;
@@ -41,6 +40,7 @@ use crate::model::look::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};
+use crate::replication::pubsub::Publisher;
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task, Wrote, arguments};
 use crate::resp::Reply;
 
@@ -61,7 +61,7 @@ impl Coordinator {
         let work = async move {
             match task.spec.across {
                 Across::Split(combine) => this.run_split(task, &regions, combine).await,
-                Across::Gather => this.run_gathering(task).await,
+                Across::Gather => this.key_by_key(&task).run_gathering().await,
             }
         };
         Started::Later(if is_long {
@@ -71,63 +71,80 @@ impl Coordinator {
         })
     }
 
-    async fn run_gathering(self: &Arc<Self>, task: Task) -> Finished {
-        if let Some(waits) = task.spec.waits
-            && let Err(error) = (waits.timeout)(&Call {
-                spec: task.spec,
-                args: &task.args,
-            })
+    pub(super) fn key_by_key<'a>(self: &'a Arc<Self>, task: &'a Task) -> Fallback<'a> {
+        Fallback {
+            coordinator: self,
+            publisher: &self.publisher,
+            task,
+        }
+    }
+}
+
+/// One command that runs as several commands of one region each.
+#[derive(Clone, Copy)]
+pub(super) struct Fallback<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    publisher: &'a Publisher,
+    task: &'a Task,
+}
+
+impl Fallback<'_> {
+    async fn run_gathering(self) -> Finished {
+        if let Some(waits) = self.task.spec.waits
+            && let Err(error) = (waits.timeout)(&self.task.call())
         {
             return error.into();
         }
-        let done = match task.spec.key_by_key {
-            KeyByKey::Rename => self.rename(&task, false).await,
-            KeyByKey::RenameIfAbsent => self.rename(&task, true).await,
-            KeyByKey::SetAllIfNone => self.set_all_if_none(&task).await,
-            KeyByKey::SetAllExpiring => self.set_all_expiring(&task).await,
-            KeyByKey::MoveMember => self.move_member(&task).await,
-            KeyByKey::StoreSet(operation) => self.store_combined(&task, operation).await,
-            KeyByKey::CountCommon(kind) => self.count_common(&task, kind).await,
+        let done = match self.task.spec.key_by_key {
+            KeyByKey::Rename => self.rename(false).await,
+            KeyByKey::RenameIfAbsent => self.rename(true).await,
+            KeyByKey::SetAllIfNone => self.set_all_if_none().await,
+            KeyByKey::SetAllExpiring => self.set_all_expiring().await,
+            KeyByKey::MoveMember => self.move_member().await,
+            KeyByKey::StoreSet(operation) => self.store_combined(operation).await,
+            KeyByKey::CountCommon(kind) => self.count_common(kind).await,
             KeyByKey::StoreSorted => {
-                self.store_scored(&task, |call, view| zset::to_store(call, view))
+                self.store_scored(|call, view| zset::to_store(call, view))
                     .await
             }
             KeyByKey::StorePlaces | KeyByKey::StorePlacesLast => {
-                self.store_scored(&task, |call, view| geo::to_store(call, view))
+                self.store_scored(|call, view| geo::to_store(call, view))
                     .await
             }
-            KeyByKey::BitOperation => self.bit_operation(&task).await,
-            KeyByKey::MergeCounts => self.merge_counts(&task).await,
-            KeyByKey::Sort => self.sort(&task).await,
-            KeyByKey::MoveElement => self.move_between(&task).await,
-            KeyByKey::ReadStreams => self.read_streams(&task).await,
-            KeyByKey::FirstOf if let Some(waits) = task.spec.waits => {
-                self.first_of(&task, waits).await
+            KeyByKey::BitOperation => self.bit_operation().await,
+            KeyByKey::MergeCounts => self.merge_counts().await,
+            KeyByKey::Sort => self.sort().await,
+            KeyByKey::MoveElement => self.move_between().await,
+            KeyByKey::ReadStreams => self.read_streams().await,
+            KeyByKey::FirstOf if let Some(waits) = self.task.spec.waits => {
+                self.first_of(waits).await
             }
-            KeyByKey::Read => self.read_gathered(&task).await,
+            KeyByKey::Read => self.read_gathered().await,
             KeyByKey::None | KeyByKey::FirstOf => Err(Finished::not_done(format!(
                 "{} needs all its keys in one slot",
-                task.spec.name
+                self.task.spec.name
             ))),
         };
         done.unwrap_or_else(|failed| failed)
     }
 
-    async fn rename(self: &Arc<Self>, task: &Task, only_new: bool) -> Result<Finished, Finished> {
-        let source = arg(task, 1);
-        let target = arg(task, 2);
-        let Some(read) = self.read_image(task, task.db, &source).await? else {
+    async fn rename(self, only_new: bool) -> Result<Finished, Finished> {
+        let source = self.arg(1);
+        let target = self.arg(2);
+        let Some(read) = self.read_image(&source).await? else {
             return Ok(Reply::error(NO_SUCH_KEY).into());
         };
         let put = self
-            .put_all(task, &source, task.db, &target, &read, only_new)
+            .put_all(&source, self.task.db, &target, &read, only_new)
             .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
         }
-        let removed = self.remove_read(task, &source, &read).await?;
-        self.notify_one(task.db, Classes::GENERIC, "rename_from", &source);
-        self.notify_one(task.db, Classes::GENERIC, "rename_to", &target);
+        let removed = self.remove_read(&source, &read).await?;
+        self.publisher
+            .notify_generic(self.task.db, "rename_from", &source);
+        self.publisher
+            .notify_generic(self.task.db, "rename_to", &target);
         Ok(Finished::done(
             if only_new { Reply::Int(1) } else { Reply::ok() },
             put.wrote.and(&removed.wrote),
@@ -135,23 +152,14 @@ impl Coordinator {
     }
 
     /// Copies a key, within a database or to another one.
-    pub async fn copy(
-        self: &Arc<Self>,
-        task: &Task,
-        source: &Bytes,
-        target: &Bytes,
-        db: Db,
-        replace: bool,
-    ) -> Finished {
+    pub async fn copy(self, source: &Bytes, target: &Bytes, db: Db, replace: bool) -> Finished {
         let copied = async {
-            let Some(read) = self.read_image(task, task.db, source).await? else {
+            let Some(read) = self.read_image(source).await? else {
                 return Ok(Reply::Int(0).into());
             };
-            let put = self
-                .put_all(task, source, db, target, &read, !replace)
-                .await?;
+            let put = self.put_all(source, db, target, &read, !replace).await?;
             if put.reply == Reply::Int(1) {
-                self.notify_one(db, Classes::GENERIC, "copy_to", target);
+                self.publisher.notify_generic(db, "copy_to", target);
             }
             Ok(put)
         };
@@ -159,17 +167,18 @@ impl Coordinator {
     }
 
     /// Moves a key to another database, unless it is there already.
-    pub async fn move_key(self: &Arc<Self>, task: &Task, key: &Bytes, db: Db) -> Finished {
+    pub async fn move_key(self, key: &Bytes, db: Db) -> Finished {
         let moved = async {
-            let Some(read) = self.read_image(task, task.db, key).await? else {
+            let Some(read) = self.read_image(key).await? else {
                 return Ok(Reply::Int(0).into());
             };
-            let mut put = self.put_all(task, key, db, key, &read, true).await?;
+            let mut put = self.put_all(key, db, key, &read, true).await?;
             if put.reply == Reply::Int(1) {
-                let removed = self.remove_read(task, key, &read).await?;
+                let removed = self.remove_read(key, &read).await?;
                 put.wrote.append(&removed.wrote);
-                self.notify_one(task.db, Classes::GENERIC, "move_from", key);
-                self.notify_one(db, Classes::GENERIC, "move_to", key);
+                self.publisher
+                    .notify_generic(self.task.db, "move_from", key);
+                self.publisher.notify_generic(db, "move_to", key);
             }
             Ok(put)
         };
@@ -177,23 +186,23 @@ impl Coordinator {
     }
 
     /// `SMOVE`: adds to the target, then removes from the source. Not atomic.
-    async fn move_member(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let source = arg(task, 1);
-        let target = arg(task, 2);
-        let member = arg(task, 3);
+    async fn move_member(self) -> Result<Finished, Finished> {
+        let source = self.arg(1);
+        let target = self.arg(2);
+        let member = self.arg(3);
         let there = self
-            .plain(task, "SISMEMBER", [source.clone(), member.clone()])
+            .plain("SISMEMBER", [source.clone(), member.clone()])
             .await?;
         // The other key must be a set as well, or nothing; unless there is nothing to move from.
-        if self.read_image(task, task.db, &source).await?.is_none() {
+        if self.read_image(&source).await?.is_none() {
             return Ok(Reply::Int(0).into());
         }
-        self.plain(task, "SCARD", [target.clone()]).await?;
+        self.plain("SCARD", [target.clone()]).await?;
         if there.reply == Reply::Int(0) {
             return Ok(there);
         }
-        let added = self.plain(task, "SADD", [target, member.clone()]).await?;
-        let removed = self.plain(task, "SREM", [source, member]).await;
+        let added = self.plain("SADD", [target, member.clone()]).await?;
+        let removed = self.plain("SREM", [source, member]).await;
         let removed = removed.map_err(|_| {
             Finished::unknown("the member is in its new set and may still be in the old")
         })?;
@@ -204,49 +213,27 @@ impl Coordinator {
     }
 
     /// SINTERSTORE and kin: what is read at several places is written at one, in place of what is there.
-    async fn store_combined(
-        self: &Arc<Self>,
-        task: &Task,
-        operation: Operation,
-    ) -> Result<Finished, Finished> {
-        let keys = task.args.get(2..).unwrap_or_default();
-        let mut rows = self.gather_rows(task, keys.iter()).await?;
-        let elements = self.over(&mut rows, task, |view| {
-            combine(view, keys, operation, u64::MAX)
-        })?;
-        let exported_elements = elements.into_iter().map(|element| {
-            let image = Image {
-                winner: (Bytes::new(), Deadline::Never),
-                siblings: Vec::new(),
-            };
-            element_export::encode(&ExportedElement {
-                tag: Kind::Set.tag(),
-                name: element.name,
-                image,
-            })
-        });
-        self.store_rows(task, &arg(task, 1), exported_elements)
-            .await
+    async fn store_combined(self, operation: Operation) -> Result<Finished, Finished> {
+        let keys = self.task.args.get(2..).unwrap_or_default();
+        let mut rows = self.gather_rows(keys.iter()).await?;
+        let elements = self.over(&mut rows, |view| combine(view, keys, operation, u64::MAX))?;
+        let exported_elements = elements
+            .into_iter()
+            .map(|it| encode_element(Kind::Set, it.name, Bytes::new()));
+        self.store_rows(&self.arg(1), exported_elements).await
     }
 
     /// Writes rows of a collection in place of all that a key holds.
     async fn store_rows(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         target: &Bytes,
         exported_elements: impl Iterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
         let head = [target.clone(), "1".into(), "-".into(), "0".into()];
-        let done = self
-            .run_internal(
-                task,
-                task.db,
-                ".FILL",
-                head.into_iter().chain(exported_elements).collect(),
-            )
-            .await?;
+        let args = head.into_iter().chain(exported_elements).collect();
+        let done = self.run_internal(self.task.db, ".FILL", args).await?;
         if done.reply != Reply::Int(0) {
-            self.notify_own(task, target);
+            self.publisher.notify_own(self.task, target);
         }
         Ok(done)
     }
@@ -254,78 +241,64 @@ impl Coordinator {
     /// Stores a combination of sorted sets: `combine` says what is written in place of the key that
     /// is written to, which comes first or, where it is an option, last.
     async fn store_scored(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         combine: fn(&Call, &mut View) -> Result<Vec<Scored>, CommandError>,
     ) -> Result<Finished, Finished> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
-        let keys: Vec<&Bytes> = self.keys_of(task).collect();
-        let is_last = task.spec.key_by_key == KeyByKey::StorePlacesLast;
+        let call = self.task.call();
+        let keys: Vec<&Bytes> = self.task.call().keys().collect();
+        let is_last = self.task.spec.key_by_key == KeyByKey::StorePlacesLast;
         let split = if is_last {
             keys.split_last()
         } else {
             keys.split_first()
         };
         let (target, sources) = split.ok_or_else(|| Finished::not_done("keys were expected"))?;
-        let mut rows = self.gather_rows(task, sources.iter().copied()).await?;
-        let members = self.over(&mut rows, task, |view| combine(&call, view))?;
-        let exported_elements = members.into_iter().map(|Scored { member, score }| {
-            let image = Image {
-                winner: (to_value(score), Deadline::Never),
-                siblings: Vec::new(),
-            };
-            element_export::encode(&ExportedElement {
-                tag: Kind::Zset.tag(),
-                name: name_of(&member),
-                image,
-            })
-        });
-        self.store_rows(task, target, exported_elements).await
+        let mut rows = self.gather_rows(sources.iter().copied()).await?;
+        let members = self.over(&mut rows, |view| combine(&call, view))?;
+        let exported_elements = members
+            .into_iter()
+            .map(|it| encode_element(Kind::Zset, name_of(&it.member), to_value(it.score)));
+        self.store_rows(target, exported_elements).await
     }
 
     /// Runs a command that changes nothing over what all its keys hold.
-    async fn read_gathered(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let mut rows = self.gather_rows(task, self.keys_of(task)).await?;
-        let Handler::Read(command) = task.spec.run else {
+    async fn read_gathered(self) -> Result<Finished, Finished> {
+        let mut rows = self.gather_rows(self.task.call().keys()).await?;
+        let Handler::Read(command) = self.task.spec.run else {
             return Ok(Reply::error(SYNTAX).into());
         };
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
-        let answer = self.over(&mut rows, task, |view| command(&call, view));
+        let call = self.task.call();
+        let answer = self.over(&mut rows, |view| command(&call, view));
         Ok(answer.into())
     }
 
-    fn over<T>(&self, rows: &mut Gathered, task: &Task, read: impl FnOnce(&mut View) -> T) -> T {
-        let now = self.env.now_ms();
+    fn over<T>(self, rows: &mut Gathered, read: impl FnOnce(&mut View) -> T) -> T {
+        let now = self.coordinator.env.now_ms();
         let moment = Moment {
             now,
             stamp: Stamp::at(now),
         };
-        read(&mut View::new(rows, self.replica.sealer(), task.db, moment))
+        read(&mut View::new(
+            rows,
+            self.coordinator.replica.sealer(),
+            self.task.db,
+            moment,
+        ))
     }
 
     /// All that some keys hold, as rows.
-    async fn gather_rows(
-        self: &Arc<Self>,
-        task: &Task,
-        keys: impl Iterator<Item = &Bytes>,
-    ) -> Result<Gathered, Finished> {
+    async fn gather_rows(self, keys: impl Iterator<Item = &Bytes>) -> Result<Gathered, Finished> {
         let mut rows = Gathered::default();
         for key in keys {
-            let head = RowKey::head(task.db, key);
-            let Some(read) = self.read_image(task, task.db, key).await? else {
+            let head = RowKey::head(self.task.db, key);
+            let Some(read) = self.read_image(key).await? else {
                 continue;
             };
             let mut cell = read.image.as_ref().map(cell_of).unwrap_or_default();
             let mut summary = summarize::recount(&cell, &cell);
             let mut from = Some(Bytes::new()).filter(|_| read.more);
             while let Some(first) = from {
-                let (page, next) = self.read_exported_elements(task, key, first).await?;
+                let (page, next) = self.read_exported_elements(key, first).await?;
                 for ExportedElement { tag, name, image } in page {
                     let row = RowKey::element(&head, tag, &name);
                     let cell = cell_of(&image);
@@ -344,13 +317,12 @@ impl Coordinator {
     }
 
     async fn read_exported_elements(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         key: &Bytes,
         from: Bytes,
     ) -> Result<ExportedElements, Finished> {
         let done = self
-            .run_internal(task, task.db, ".PARCELS", vec![key.clone(), from])
+            .run_internal(self.task.db, ".PARCELS", vec![key.clone(), from])
             .await?;
         let odd = || Finished::not_done("rows of a collection were expected");
         let Reply::Array(parts) = done.reply else {
@@ -373,8 +345,7 @@ impl Coordinator {
 
     /// Writes all that was read of `source` under another name, its collections a page at a time.
     async fn put_all(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         source: &Bytes,
         db: Db,
         target: &Bytes,
@@ -382,7 +353,7 @@ impl Coordinator {
         only_new: bool,
     ) -> Result<Finished, Finished> {
         let mut put = self
-            .put_image(task, db, target, read.image.as_ref(), only_new)
+            .put_image(db, target, read.image.as_ref(), only_new)
             .await?;
         if put.reply == Reply::Int(0) {
             return Ok(put);
@@ -390,7 +361,7 @@ impl Coordinator {
         let mut from = Some(Bytes::new()).filter(|_| read.more);
         let mut ends = element_export::text_of(read.ends);
         while let Some(first) = from {
-            let (page, next) = self.read_exported_elements(task, source, first).await?;
+            let (page, next) = self.read_exported_elements(source, first).await?;
             let text = if read.image.is_some() { "1" } else { "0" };
             let head = [
                 target.clone(),
@@ -402,7 +373,7 @@ impl Coordinator {
                 .into_iter()
                 .chain(page.iter().map(element_export::encode))
                 .collect();
-            let filled = self.run_internal(task, db, ".FILL", args).await;
+            let filled = self.run_internal(db, ".FILL", args).await;
             let filled = filled
                 .map_err(|_| Finished::unknown("a part of it is there under its new name"))?;
             put.wrote.append(&filled.wrote);
@@ -412,15 +383,12 @@ impl Coordinator {
     }
 
     /// BITOP: reads its sources, then sets or removes its target.
-    async fn bit_operation(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+    async fn bit_operation(self) -> Result<Finished, Finished> {
+        let call = self.task.call();
         let operation = bitmap::operation(&call)?;
         let (mut texts, mut growth) = (Vec::new(), HEADROOM.growth());
         for key in call.cursor(3).rest() {
-            let read = self.read_image(task, task.db, key).await?;
+            let read = self.read_image(key).await?;
             if read.as_ref().is_some_and(|read| read.more) {
                 return Err(Reply::error(WRONG_TYPE).into());
             }
@@ -429,45 +397,38 @@ impl Coordinator {
             growth.keep(text.len())?;
             texts.push(text);
         }
-        let target = arg(task, 2);
+        let target = self.arg(2);
         let out = operation.of(&texts);
         let len = out.len();
         let name = if out.is_empty() { "DEL" } else { "SET" };
-        let words = [Bytes::from_static(name.as_bytes()), target].into_iter();
-        let args = arguments(words.chain((len > 0).then(|| Bytes::from(out))));
+        let head = [Bytes::from_static(name.as_bytes()), target].into_iter();
+        let args = arguments(head.chain((len > 0).then(|| Bytes::from(out))));
         let done = self
-            .run_boxed(Task {
+            .try_run(Task {
                 spec: known(name)?,
                 args,
-                ..task.clone()
+                ..self.task.clone()
             })
-            .await;
-        Ok(if done.reply.is_error() {
-            done
-        } else {
-            Finished::done(Reply::Int(len as i64), done.wrote)
-        })
+            .await?;
+        Ok(Finished::done(Reply::Int(len as i64), done.wrote))
     }
 
     /// `PFMERGE`: reads all keys, the target first, so that the first key of a wrong type causes
     /// the error. Then merges their registers into the target.
-    async fn merge_counts(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let keys = task.args.get(1..).unwrap_or_default();
-        let mut rows = self.gather_rows(task, keys.iter()).await?;
-        let merged = self.over(&mut rows, task, |view| hyperloglog::merged(keys, view))?;
+    async fn merge_counts(self) -> Result<Finished, Finished> {
+        let keys = self.task.args.get(1..).unwrap_or_default();
+        let mut rows = self.gather_rows(keys.iter()).await?;
+        let merged = self.over(&mut rows, |view| hyperloglog::merged(keys, view))?;
         let done = self
-            .run_internal(task, task.db, ".PFMERGE", vec![arg(task, 1), merged])
+            .run_internal(self.task.db, ".PFMERGE", vec![self.arg(1), merged])
             .await?;
-        self.notify_own(task, &arg(task, 1));
+        self.publisher.notify_own(self.task, &self.arg(1));
         Ok(done)
     }
 
     /// XREAD and XREADGROUP: each stream at its own coordinator, once it is known that none of them will be refused.
-    async fn read_streams(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+    async fn read_streams(self) -> Result<Finished, Finished> {
+        let call = self.task.call();
         let asked = Reading::parse(&call)?;
         for (key, _) in asked.each() {
             let Some((group, _)) = asked.group else { break };
@@ -478,7 +439,7 @@ impl Coordinator {
                 "+".into(),
                 "0".into(),
             ];
-            self.plain(task, "XPENDING", pending)
+            self.plain("XPENDING", pending)
                 .await
                 .map_err(|failed| match failed.outcome {
                     CommandOutcome::NotDone(Obstacle::NoGroup) => {
@@ -491,10 +452,10 @@ impl Coordinator {
         let mut wrote = Wrote::default();
         let mut ids = Vec::new();
         for (key, id) in asked.each() {
-            let options = task.args.iter().take(asked.at).chain([key, id]);
-            let done = Box::pin(self.run_streamed(Task {
+            let options = self.task.args.iter().take(asked.at).chain([key, id]);
+            let done = Box::pin(self.coordinator.run_streamed(Task {
                 args: arguments(options.cloned()),
-                ..task.clone()
+                ..self.task.clone()
             }))
             .await;
             match done.reply {
@@ -505,7 +466,12 @@ impl Coordinator {
             }
             wrote.append(&done.wrote);
         }
-        let before = task.args.iter().take(asked.at + asked.streams).cloned();
+        let before = self
+            .task
+            .args
+            .iter()
+            .take(asked.at + asked.streams)
+            .cloned();
         let not_yet = || Reply::NotYet(before.chain(ids).collect());
         Ok(Finished::done(
             if found.is_empty() {
@@ -517,14 +483,9 @@ impl Coordinator {
         ))
     }
 
-    async fn read_image(
-        self: &Arc<Self>,
-        task: &Task,
-        db: Db,
-        key: &Bytes,
-    ) -> Result<Option<KeyOutline>, Finished> {
+    async fn read_image(self, key: &Bytes) -> Result<Option<KeyOutline>, Finished> {
         let done = self
-            .run_internal(task, db, ".IMAGE", vec![key.clone()])
+            .run_internal(self.task.db, ".IMAGE", vec![key.clone()])
             .await?;
         match done.reply {
             Reply::Nil => Ok(None),
@@ -536,8 +497,7 @@ impl Coordinator {
     }
 
     async fn put_image(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         db: Db,
         key: &Bytes,
         image: Option<&Image>,
@@ -554,19 +514,13 @@ impl Coordinator {
             args.push(data.clone());
             args.push(element_export::text_of(*deadline));
         }
-        self.run_internal(task, db, ".PUT", args).await
+        self.run_internal(db, ".PUT", args).await
     }
 
-    async fn remove_read(
-        self: &Arc<Self>,
-        task: &Task,
-        key: &Bytes,
-        read: &KeyOutline,
-    ) -> Result<Finished, Finished> {
+    async fn remove_read(self, key: &Bytes, read: &KeyOutline) -> Result<Finished, Finished> {
         let removed = self
             .run_internal(
-                task,
-                task.db,
+                self.task.db,
                 ".REMOVE",
                 vec![key.clone(), read.context.clone()],
             )
@@ -578,53 +532,50 @@ impl Coordinator {
 
     /// Runs an ordinary command at its key's coordinator.
     async fn plain(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         name: &'static str,
         args: impl IntoIterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
         let spec = crate::commands::find(name.as_bytes())
             .ok_or_else(|| Finished::not_done("a command is missing"))?;
-        let args = arguments(
-            [Bytes::from_static(name.as_bytes())]
-                .into_iter()
-                .chain(args),
-        );
-        let done = self
-            .run_boxed(Task::new(spec, args, task.db, task.quorum))
-            .await;
-        if done.reply.is_error() {
-            Err(done)
-        } else {
-            Ok(done)
-        }
+        self.run_named(self.task.db, spec, args).await
     }
 
     /// One internal command at its key's coordinator; an error reply ends the whole.
     pub(super) async fn run_internal(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         db: Db,
         name: &'static str,
         args: Vec<Bytes>,
     ) -> Result<Finished, Finished> {
         let spec = internal(name.as_bytes())
             .ok_or_else(|| Finished::not_done("an internal command is missing"))?;
-        let args = arguments(
-            [Bytes::from_static(name.as_bytes())]
-                .into_iter()
-                .chain(args),
-        );
-        let done = self.run_boxed(Task::new(spec, args, db, task.quorum)).await;
+        self.run_named(db, spec, args).await
+    }
+
+    fn arg(self, at: usize) -> Bytes {
+        self.task.args.get(at).cloned().unwrap_or_default()
+    }
+
+    async fn run_named(
+        self,
+        db: Db,
+        spec: &'static Spec,
+        args: impl IntoIterator<Item = Bytes>,
+    ) -> Result<Finished, Finished> {
+        let args = arguments([spec.name.into()].into_iter().chain(args));
+        self.try_run(Task::new(spec, args, db, self.task.quorum))
+            .await
+    }
+
+    /// Runs a command to its end. An error reply is returned as `Err`.
+    async fn try_run(self, task: Task) -> Result<Finished, Finished> {
+        let done = Box::pin(self.coordinator.run(task)).await;
         if done.reply.is_error() {
             Err(done)
         } else {
             Ok(done)
         }
-    }
-
-    async fn run_boxed(self: &Arc<Self>, task: Task) -> Finished {
-        Box::pin(self.run(task)).await
     }
 }
 
@@ -696,6 +647,12 @@ fn known(name: &'static str) -> Result<&'static Spec, Finished> {
         .ok_or_else(|| Finished::not_done(format!("{name} is missing")))
 }
 
-fn arg(task: &Task, at: usize) -> Bytes {
-    task.args.get(at).cloned().unwrap_or_default()
+/// An element without a deadline or siblings, as an argument of `.FILL`.
+fn encode_element(kind: Kind, name: Bytes, value: Bytes) -> Bytes {
+    let image = Image {
+        winner: (value, Deadline::Never),
+        siblings: Vec::new(),
+    };
+    let tag = kind.tag();
+    element_export::encode(&ExportedElement { tag, name, image })
 }

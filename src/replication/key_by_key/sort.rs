@@ -2,23 +2,17 @@
 //! coordinator, what patterns name at theirs, many at a time; what is to be stored is written by one command. Not at one
 //! moment.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::element_export;
+use super::{Fallback, encode_element};
 use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::ActorId;
 use crate::base::kind::Kind;
-use crate::causality::expiry::Deadline;
 use crate::causality::{Dot, Position};
-use crate::commands::Call;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::generic::sort::{Pattern, Sort};
-use crate::model::Image;
-use crate::model::look::ExportedElement;
-use crate::replication::{Coordinator, Finished, Task};
+use crate::replication::Finished;
 use crate::resp::Reply;
 
 /// Keys that are asked for at once.
@@ -26,25 +20,19 @@ const AT_ONCE: usize = 512;
 /// What an element, or what a pattern names for it, takes until the reply is made, beside its bytes.
 const SORTED_BYTES: usize = 128;
 
-impl Coordinator {
-    pub(super) async fn sort(self: &Arc<Self>, task: &Task) -> Result<Finished, Finished> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+impl Fallback<'_> {
+    pub(super) async fn sort(self) -> Result<Finished, Finished> {
+        let call = self.task.call();
         let key = call.arg(1);
         let sort = Sort::parse(&call)?;
-        let kind = match self.plain(task, "TYPE", [key.clone()]).await?.reply {
+        let kind = match self.plain("TYPE", [key.clone()]).await?.reply {
             Reply::Simple(name) => Kind::named(&name),
             _ => None,
         };
         let read = self
-            .plain(task, "SORT_RO", [key.clone(), "BY".into(), "nosort".into()])
+            .plain("SORT_RO", [key.clone(), "BY".into(), "nosort".into()])
             .await?;
-        let elements = texts(read.reply)
-            .into_iter()
-            .flatten()
-            .collect::<Vec<Bytes>>();
+        let elements = texts(read.reply);
         let mut growth = HEADROOM.growth();
         growth.keep(elements.len() * (2 + sort.gets.len()) * SORTED_BYTES)?;
         let weights = match sort.weighed_by() {
@@ -53,7 +41,7 @@ impl Coordinator {
                     .iter()
                     .map(|element| pattern.key_of(element))
                     .collect();
-                Some(self.named(task, keys, &mut growth).await?)
+                Some(self.named(keys, &mut growth).await?)
             }
             None => None,
         };
@@ -67,25 +55,20 @@ impl Coordinator {
             .iter()
             .flat_map(|element| gets().map(|get| get.key_of(element)))
             .collect();
-        let found = self.named(task, keys, &mut growth).await?;
+        let found = self.named(keys, &mut growth).await?;
         let shown = sort.show(&elements, found);
         match &sort.store {
             None => Ok(Reply::array(shown.into_iter().map(Reply::bulk_or_nil)).into()),
             Some(target) => {
-                self.store_list(
-                    task,
-                    target,
-                    shown.into_iter().map(Option::unwrap_or_default),
-                )
-                .await
+                self.store_list(target, shown.into_iter().map(Option::unwrap_or_default))
+                    .await
             }
         }
     }
 
     /// What is at some keys, or in fields of theirs; nothing where there is no string, or no such field.
     async fn named(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         keys: Vec<Option<(Bytes, Option<Bytes>)>>,
         growth: &mut Growth,
     ) -> Result<Vec<Option<Bytes>>, Finished> {
@@ -94,8 +77,8 @@ impl Coordinator {
             let asked = some.iter().cloned().map(|named| async move {
                 let read = match named {
                     None => return Ok(None),
-                    Some((key, None)) => self.plain(task, "GET", [key]).await,
-                    Some((key, Some(field))) => self.plain(task, "HGET", [key, field]).await,
+                    Some((key, None)) => self.plain("GET", [key]).await,
+                    Some((key, Some(field))) => self.plain("HGET", [key, field]).await,
                 };
                 match read.map(|done| done.reply) {
                     Ok(Reply::Bulk(text)) => Ok(Some(text)),
@@ -118,8 +101,7 @@ impl Coordinator {
 
     /// Writes a list in place of all that is there.
     async fn store_list(
-        self: &Arc<Self>,
-        task: &Task,
+        self,
         target: &Bytes,
         elements: impl Iterator<Item = Bytes>,
     ) -> Result<Finished, Finished> {
@@ -128,34 +110,20 @@ impl Coordinator {
         for (element, counter) in elements.zip(1..) {
             // No node issues dots of actor 0, so later pushes cannot collide with these positions.
             let position = Position::between(last.as_ref(), None, Dot::new(ActorId(0), counter));
-            let image = Image {
-                winner: (element, Deadline::Never),
-                siblings: Vec::new(),
-            };
-            exported_elements.push(element_export::encode(&ExportedElement {
-                tag: Kind::List.tag(),
-                name: position.encode(),
-                image,
-            }));
+            exported_elements.push(encode_element(Kind::List, position.encode(), element));
             last = Some(position);
         }
-        self.store_rows(task, target, exported_elements.into_iter())
-            .await
+        self.store_rows(target, exported_elements.into_iter()).await
     }
 }
 
-fn texts(reply: Reply) -> Vec<Option<Bytes>> {
+fn texts(reply: Reply) -> Vec<Bytes> {
     let Reply::Array(items) = reply else {
         return Vec::new();
     };
-    items
-        .into_iter()
-        .map(|item| {
-            if let Reply::Bulk(text) = item {
-                Some(text)
-            } else {
-                None
-            }
-        })
-        .collect()
+    let text = |item| match item {
+        Reply::Bulk(text) => Some(text),
+        _ => None,
+    };
+    items.into_iter().filter_map(text).collect()
 }

@@ -9,8 +9,7 @@ use tokio::task::yield_now;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::Region;
 use crate::commands::core::spec::{Combine, Flags, Keys};
-use crate::replication::MANY_ARGUMENTS;
-use crate::replication::{Coordinator, Finished, Task, arguments};
+use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Task, arguments};
 use crate::resp::{Arguments, Reply};
 
 /// The position of a key in a split command: its part, and its index among that part's keys.
@@ -42,10 +41,10 @@ impl Coordinator {
         let (parts, places) = parts(task, regions);
         let run = |args| async move {
             yield_now().await;
-            self.run_boxed(Task {
+            Box::pin(self.run(Task {
                 hops,
                 ..Task::new(spec, args, db, quorum)
-            })
+            }))
             .await
         };
         let mut growth = HEADROOM.growth();

@@ -97,6 +97,13 @@ impl GivenLeases {
         self.forgotten_for().is_some()
     }
 
+    /// Waits until all leases of this node's former incarnation have ended.
+    pub async fn outlast_forgotten(&self) {
+        while let Some(left) = self.forgotten_for() {
+            sleep(left).await;
+        }
+    }
+
     /// Whether any lease may still last.
     pub fn any_lasts(&self) -> bool {
         let now_ms = self.core.env.uptime_ms();
@@ -116,9 +123,7 @@ impl GivenLeases {
         }
         let recalls = by_holder.into_iter();
         join_all(recalls.map(|(holder, terms)| self.recall(holder, terms))).await;
-        while let Some(left) = self.forgotten_for() {
-            sleep(left).await;
-        }
+        self.outlast_forgotten().await;
         // See rule 14 (read leases). No new lease is given under an earlier term than one that is stored.
         for (partition, term) in terms {
             check!(

@@ -3,6 +3,8 @@
 //! An owner that has lost its disk gets its rows back, but not its terms: it would give a lease to a coordinator that was
 //! deposed long ago. So an owner is asked only for partitions that were pulled from it in its present life and layout.
 
+mod confirm;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -21,8 +23,8 @@ use crate::replication::write::term::HeldTerms;
 
 /// The leases of each partition, by owner.
 pub struct HeldLeases {
-    pub(super) core: Arc<CoordinatorCore>,
-    pub(super) terms: Arc<HeldTerms>,
+    core: Arc<CoordinatorCore>,
+    terms: Arc<HeldTerms>,
     places: Vec<Mutex<SmallVec<[Lessor; 2]>>>,
     /// Counts the views that voided leases.
     voided: AtomicU64,
@@ -235,13 +237,13 @@ impl HeldLeases {
 
     /// Gives up the leases of nodes that may have forgotten something, and all leases when owners change.
     pub fn follow(&self, old: &ClusterView, new: &ClusterView) {
-        let life = |view: &ClusterView, node| {
+        let incarnation = |view: &ClusterView, node| {
             let standing = view.nodes.get(&node);
             standing.map(|it| it.member.incarnation)
         };
         let has_lapsed = |node: NodeId| {
             !Arc::ptr_eq(&old.epoch, &new.epoch)
-                || life(old, node) != life(new, node)
+                || incarnation(old, node) != incarnation(new, node)
                 || new.is_live(node) && !new.counts(node)
         };
         if old.nodes.keys().any(|it| *it != old.me && has_lapsed(*it)) {

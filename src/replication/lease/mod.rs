@@ -9,7 +9,6 @@
 //! Each side measures on its own clock, which runs on while the process or its machine stands still. The holder counts from
 //! before it asked, and gives up a sixteenth: two clocks may differ in pace by 5 %, and in what they show by anything.
 
-mod confirm;
 mod given;
 mod held;
 

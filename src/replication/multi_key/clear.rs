@@ -11,22 +11,15 @@ use tokio::time::{Instant, sleep};
 use super::scan::ScanScope;
 use super::sweep_error::SweepError;
 use crate::base::id::{Db, NodeId, Region, Term};
+use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use crate::causality::Dot;
 use crate::model::Delta;
 use crate::peer::{Request, Response};
 use crate::replication::step::flush;
-use crate::replication::write::fan_out::{FanOut, FanOutResult, Under};
-use crate::replication::{Coordinator, Finished};
+use crate::replication::write::fan_out::{FanOut, FanOutResult, Replicator, Under};
+use crate::replication::{Coordinator, CoordinatorCore, Finished};
 use crate::resp::Reply;
 use crate::storage::Ticket;
-
-/// Within how many timeouts of the command a node must begin to clear.
-const BEGINNING: u32 = 5;
-
-/// How many timeouts clearing may take: it is acknowledged behind all that was written before, by
-/// every region's owners. A client that empties a database waits for that rather than not know
-/// whether it is empty.
-const CLEARING: u32 = 15;
 
 /// The clear of a region on its way to the replicas, with what it takes to send it again.
 struct Clearing {
@@ -42,19 +35,37 @@ type ClearDots = Vec<(Region, Dot)>;
 /// The answer of a node that was asked to clear.
 type ClearAnswer = BoxFuture<'static, Result<ClearDots, SweepError>>;
 
+/// Empties regions at their coordinators.
+#[derive(Clone, Copy)]
+pub struct Clearer<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    replicator: &'a Arc<Replicator>,
+    core: &'a CoordinatorCore,
+}
+
 impl Coordinator {
-    pub(super) async fn flush(self: &Arc<Self>, scope: ScanScope, which: Option<Db>) -> Finished {
+    pub fn clearer(self: &Arc<Self>) -> Clearer<'_> {
+        Clearer {
+            coordinator: self,
+            replicator: &self.replicator,
+            core: &self.core,
+        }
+    }
+}
+
+impl Clearer<'_> {
+    pub(super) async fn flush(self, scope: ScanScope, which: Option<Db>) -> Finished {
         let dbs: Vec<Db> = match which {
             Some(db) => vec![db],
-            None => (0..self.databases).map(|db| Db(db as u8)).collect(),
+            None => (0..self.core.databases).map(|db| Db(db as u8)).collect(),
         };
-        let mut shares = match self.by_coordinator(scope, dbs) {
+        let mut shares = match self.coordinator.scanner().by_coordinator(scope, dbs) {
             Ok(shares) => shares,
             Err(why) => return Finished::not_done(why),
         };
-        let _flushing = self.tracking.flushing();
+        let _flushing = self.core.tracking.flushing();
         let mut left: Vec<Region> = shares.values().flatten().copied().collect();
-        let fenced = match flush::clear(self, &mut left).await {
+        let fenced = match flush::clear(self.coordinator, &mut left).await {
             Ok(dots) => dots,
             Err(failed) => return *failed,
         };
@@ -64,7 +75,7 @@ impl Coordinator {
             !regions.is_empty()
         });
         let asked = shares.into_iter().map(|(node, regions)| async move {
-            if node == self.view.load().me {
+            if node == self.core.view.load().me {
                 self.clear_here(&regions, None).await
             } else {
                 self.clear_at(node, regions, None).await
@@ -82,17 +93,17 @@ impl Coordinator {
     }
 
     /// Asks another node to clear regions; the request leaves at once.
-    fn clear_at(
-        self: &Arc<Self>,
-        node: NodeId,
-        regions: Vec<Region>,
-        until_ms: Option<u64>,
-    ) -> ClearAnswer {
-        let until_ms = self.until(node, self.timeout * BEGINNING, until_ms);
-        let call = self.env.call(node, &Request::Clear { regions, until_ms });
-        let this = self.clone();
+    fn clear_at(self, node: NodeId, regions: Vec<Region>, until_ms: Option<u64>) -> ClearAnswer {
+        let until_ms = self
+            .coordinator
+            .until(node, CLEAR_START.of(self.core.timeout), until_ms);
+        let call = self
+            .core
+            .env
+            .call(node, &Request::Clear { regions, until_ms });
+        let this = self.coordinator.clone();
         async move {
-            let timeout = this.timeout * (BEGINNING + CLEARING);
+            let timeout = CLEAR_CALL.of(this.timeout);
             match this.within(None, timeout, call).await {
                 Ok(Ok(Response::Cleared(dots))) => Ok(dots),
                 Ok(Ok(Response::Done)) => Ok(Vec::new()),
@@ -105,11 +116,12 @@ impl Coordinator {
 
     /// Clears regions as their coordinator. Until `until_ms` another node may still begin in its place.
     pub async fn clear_here(
-        self: &Arc<Self>,
+        self,
         regions: &[Region],
         until_ms: Option<u64>,
     ) -> Result<ClearDots, SweepError> {
-        let latest = self.env.uptime_ms() + (self.timeout * BEGINNING).as_millis() as u64;
+        let latest =
+            self.core.env.uptime_ms() + CLEAR_START.of(self.core.timeout).as_millis() as u64;
         let until_ms = until_ms.unwrap_or(latest);
         let mut passed_on = Vec::new();
         let own = self
@@ -120,7 +132,7 @@ impl Coordinator {
     }
 
     async fn clear_or_pass_on(
-        self: &Arc<Self>,
+        self,
         regions: &[Region],
         until_ms: u64,
         passed_on: &mut Vec<ClearAnswer>,
@@ -128,23 +140,23 @@ impl Coordinator {
         let known: Vec<Region> = regions
             .iter()
             .copied()
-            .filter(|region| self.replica.knows(*region))
+            .filter(|region| self.core.replica.knows(*region))
             .collect();
-        let deadline = Instant::now() + self.timeout * CLEARING;
-        let _epoch = self.view.load().epoch.clone();
-        let _pinned = self.syncs.pin(&known);
+        let deadline = Instant::now() + CLEAR.of(self.core.timeout);
+        let _epoch = self.core.view.load().epoch.clone();
+        let _pinned = self.coordinator.syncs.pin(&known);
         let (mut left, mut dots) = (known, Vec::new());
         for tried in 0.. {
             dots.extend(
-                flush::clear(self, &mut left)
+                flush::clear(self.coordinator, &mut left)
                     .await
                     .map_err(|_| SweepError::StepFailed)?,
             );
             passed_on.extend(self.pass_to_successors(&mut left, until_ms));
-            let whole = match self.syncs.claim_and_catch_up(&left).await {
+            let whole = match self.coordinator.syncs.claim_and_catch_up(&left).await {
                 // It may have taken others for dead for a moment, and have much to pull since.
                 Err(_) if Instant::now() < deadline => {
-                    self.terms.step_back(tried).await;
+                    self.coordinator.terms.step_back(tried).await;
                     continue;
                 }
                 caught_up => caught_up?,
@@ -156,28 +168,25 @@ impl Coordinator {
             // Another coordinator took over meanwhile, and may have written what this node had not
             // seen.
             if Instant::now() < deadline {
-                self.terms.step_back(tried).await
+                self.coordinator.terms.step_back(tried).await
             } else {
                 return Err(SweepError::Rival);
             }
         }
         // A client that waits in a group that is gone is told so.
-        self.waiters.mend_queues().await;
+        self.coordinator.waiters.repair_queues().await;
         Ok(dots)
     }
 
     /// Takes out the regions that another node coordinates by now, and asks that node: each claim of this one would depose
     /// its writes. Only the holder of the latest term is asked, so that a clear cannot go round in a circle.
-    fn pass_to_successors(
-        self: &Arc<Self>,
-        regions: &mut Vec<Region>,
-        until_ms: u64,
-    ) -> Vec<ClearAnswer> {
-        let view = self.view.load();
-        let has_time = self.env.uptime_ms() + (self.timeout.as_millis() as u64) < until_ms;
+    fn pass_to_successors(self, regions: &mut Vec<Region>, until_ms: u64) -> Vec<ClearAnswer> {
+        let view = self.core.view.load();
+        let has_time =
+            self.core.env.uptime_ms() + (self.core.timeout.as_millis() as u64) < until_ms;
         let mut successors = BTreeMap::<NodeId, Vec<Region>>::new();
         regions.retain(|region| {
-            let node = self.replica.terms().latest(region.partition).node;
+            let node = self.core.replica.terms().latest(region.partition).node;
             let is_passed = has_time
                 && node != view.me
                 && view.coordinator(region.partition) == Some(node)
@@ -194,7 +203,7 @@ impl Coordinator {
     /// Clears regions that this node has caught up with, each for its term in `whole`; answers those of which it was
     /// deposed meanwhile, even if it has claimed them again: a clear hides only what is here.
     async fn clear_once(
-        self: &Arc<Self>,
+        self,
         regions: &[Region],
         whole: &BTreeMap<Region, Term>,
         deadline: Instant,
@@ -204,10 +213,11 @@ impl Coordinator {
         let mut empty = Vec::new();
         let mut deposed = Vec::new();
         for region in regions {
-            let view = self.view.load();
-            let strict = self.quorums.is_strict(region.db);
+            let view = self.core.view.load();
+            let strict = self.core.quorums.is_strict(region.db);
             let replica_slots = view.replica_slots(*region);
             let term = self
+                .coordinator
                 .terms
                 .held(region.partition)
                 .map(|granted_term| granted_term.term);
@@ -218,22 +228,22 @@ impl Coordinator {
                 deposed.push(*region);
                 continue;
             }
-            let under = Under {
-                term,
-                stand_ins_look: false,
-                exact: false,
-            };
-            let tell = |delta: Delta| {
-                let fan_out = self.replicate_to_slots(&replica_slots, delta.clone(), under, false);
+            let under = Under::plain(term);
+            let replicate = |delta: Delta| {
+                let fan_out =
+                    self.replicator
+                        .start_fan_out(&replica_slots, delta.clone(), under, false);
                 (delta, fan_out)
             };
-            let issues_dot = view.holders(*region).len() > 1 && self.may_give_dots();
-            let cleared = self.replica.clear(*region, issues_dot, tell)?;
+            let issues_dot = view.holders(*region).len() > 1 && self.core.may_give_dots();
+            let cleared = self.core.replica.clear(*region, issues_dot, replicate)?;
             match cleared {
                 Some((ticket, (delta, mut fan_out))) => {
-                    fan_out.commit_here(self.replica_slot_here(&replica_slots), ticket);
+                    self.replicator
+                        .commit_here(&mut fan_out, &replica_slots, ticket);
                     if let Some(term) = term {
-                        self.doubt_if_deposed(*region, term, &mut fan_out);
+                        self.replicator
+                            .doubt_if_deposed(*region, term, &mut fan_out);
                     }
                     dots.extend(delta.dot_of_clear().map(|dot| (*region, dot)));
                     clearing.push(Clearing {
@@ -247,7 +257,7 @@ impl Coordinator {
             }
         }
         // A later coordinator may have written to a region that is empty here.
-        deposed.extend(self.leases.doubtful(&empty).await);
+        deposed.extend(self.coordinator.leases.doubtful(&empty).await);
         deposed.extend(self.await_clears(clearing, deadline).await?);
         Ok(deposed)
     }
@@ -257,7 +267,7 @@ impl Coordinator {
     /// A peer that stalls under load loses its link, and with it the answers. So for one timeout after the first failure the
     /// same clears are sent again, which hides nothing that was written since.
     async fn await_clears(
-        self: &Arc<Self>,
+        self,
         mut clearing: Vec<Clearing>,
         deadline: Instant,
     ) -> Result<Vec<Region>, SweepError> {
@@ -269,20 +279,25 @@ impl Coordinator {
             for mut one in clearing {
                 let region = one.delta.region;
                 let need = self
+                    .core
                     .quorums
-                    .write_all(region.db, self.view.load().ring.owner_count(region));
-                match one.fan_out.await_acks(self, need, deadline).await {
-                    FanOutResult::Enough => self.finish_fan_out(one.fan_out),
+                    .write_all(region.db, self.core.view.load().ring.owner_count(region));
+                match one
+                    .fan_out
+                    .await_acks(self.replicator, need, deadline)
+                    .await
+                {
+                    FanOutResult::Enough => self.replicator.finish_fan_out(one.fan_out),
                     FanOutResult::Doubted => {
                         one.fan_out
                             .deposed()
                             .into_iter()
-                            .for_each(|term| self.terms.adopt(region.partition, term));
+                            .for_each(|term| self.coordinator.terms.adopt(region.partition, term));
                         deposed.push(region);
                     }
                     FanOutResult::Short => {
                         let now = Instant::now();
-                        if now >= *give_up_at.get_or_insert(deadline.min(now + self.timeout)) {
+                        if now >= *give_up_at.get_or_insert(deadline.min(now + self.core.timeout)) {
                             let have = one.fan_out.have(0, need.strict);
                             return Err(SweepError::FewCleared {
                                 have,
@@ -298,14 +313,18 @@ impl Coordinator {
                 return Ok(deposed);
             }
             // Few and long pauses: each round may leave a hint for every region.
-            sleep(self.timeout / 16 * (1 << tried.min(3))).await;
+            sleep(CLEAR_BACKOFF.of(self.core.timeout) * (1 << tried.min(3))).await;
             tried += 1;
             for one in &mut short {
-                let replica_slots = self.view.load().replica_slots(one.delta.region);
-                one.fan_out =
-                    self.replicate_to_slots(&replica_slots, one.delta.clone(), one.under, false);
-                one.fan_out
-                    .commit_here(self.replica_slot_here(&replica_slots), one.ticket);
+                let replica_slots = self.core.view.load().replica_slots(one.delta.region);
+                one.fan_out = self.replicator.start_fan_out(
+                    &replica_slots,
+                    one.delta.clone(),
+                    one.under,
+                    false,
+                );
+                self.replicator
+                    .commit_here(&mut one.fan_out, &replica_slots, one.ticket);
             }
             clearing = short;
         }

@@ -14,54 +14,72 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError};
-use crate::model::Fault;
-use crate::model::KeySet;
+use crate::model::{Fault, KeySet};
 use crate::replica::{Demand, StepScope};
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::step::leftovers;
 use crate::replication::trace::{self, Step};
 use crate::replication::tracking::Attribution;
-use crate::replication::{Coordinator, Finished, Started, Task, WriteCommand};
+use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task, WriteCommand};
 
 /// The rows of more keys would leave the processor's cache before they are used.
 const MOST_PREFETCHED: usize = 256;
 
+/// Starts work on several keys as one step.
+#[derive(Clone, Copy)]
+pub struct MultiKey<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    core: &'a CoordinatorCore,
+}
+
 impl Coordinator {
+    pub fn multi_key(self: &Arc<Self>) -> MultiKey<'_> {
+        MultiKey {
+            coordinator: self,
+            core: &self.core,
+        }
+    }
+}
+
+impl MultiKey<'_> {
     /// Whether work on any keys can be one step here. A report is about one partition.
-    pub fn takes_steps(&self, quorum: Quorum) -> bool {
-        let view = self.view.load();
+    pub fn takes_steps(self, quorum: Quorum) -> bool {
+        let view = self.core.view.load();
         (view.is_sole_everywhere() || view.has_steps()) && !quorum.report
     }
 
     /// Starts a task as one step, or `otherwise`.
     pub fn start_step(
-        self: &Arc<Self>,
+        self,
         task: Task,
         mode: ClientMode,
         otherwise: impl FnOnce(Task) -> Started + Send + 'static,
     ) -> Started {
         // A change of owners waits for all work that holds an earlier view.
-        let view = self.view.load();
+        let view = self.core.view.load();
         if !self.takes_steps(task.quorum) {
             return otherwise(task);
         }
-        if leftovers::hold_up(self, &view, &task) {
-            return leftovers::wait(self, task, move |this, task| {
-                this.start_step(task, mode, otherwise)
+        if leftovers::hold_up(self.coordinator, &view, &task) {
+            return leftovers::wait(self.coordinator, task, move |this, task| {
+                this.multi_key().start_step(task, mode, otherwise)
             });
         }
         let calls = transaction::calls_of(&task);
         let Some(regions) = self.named_regions(&calls) else {
             return otherwise(task);
         };
-        let keys = LazyCell::new(|| self.key_set(&task));
+        let keys = LazyCell::new(|| self.core.key_set(&task));
         let keys = || KeySet::clone(&keys);
         if self.is_held_up(&task, &regions, &keys) {
-            let (this, keys, task) = (self.clone(), keys(), task.clone());
+            let (this, keys, task) = (self.coordinator.clone(), keys(), task.clone());
             return Started::Later(Box::pin(async move {
-                match this.await_regions(&task, &regions, &keys).await {
-                    Ok(()) => this.finish(this.start_step(task, mode, otherwise)).await,
+                match this.multi_key().await_regions(&task, &regions, &keys).await {
+                    Ok(()) => {
+                        this.finish(this.multi_key().start_step(task, mode, otherwise))
+                            .await
+                    }
                     Err(busy) => busy.into(),
                 }
             }));
@@ -70,45 +88,46 @@ impl Coordinator {
         if !view.is_sole_everywhere() {
             return self.start_cluster_step(task.clone(), mode, is_command, otherwise);
         }
-        let now = self.env.now_ms();
+        let now = self.core.env.now_ms();
         // A script notes the keys that it really uses.
         for (db, call) in calls.iter().filter(|(_, call)| !script::is(call.spec)) {
-            self.note_use(*db, call, now);
+            self.core.note_use(*db, call, now);
         }
         if is_command {
-            self.replica
-                .look_at(task.db, self.keys_of(&task).take(MOST_PREFETCHED));
+            self.core
+                .replica
+                .look_at(task.db, task.call().keys().take(MOST_PREFETCHED));
         }
         let scope = StepScope {
             db: task.db,
             databases: if mode == ClientMode::Cluster {
                 0
             } else {
-                self.databases
+                self.core.databases
             },
             regions,
             demand: Demand {
                 keys: &keys,
-                length: self.length_of(&task),
+                length: self.core.length_of(&task),
                 may_refuse: true,
             },
-            now: &|| self.env.now_ms(),
+            now: &|| self.core.env.now_ms(),
         };
-        let had_failed = self.replica.committer().has_failed();
+        let had_failed = self.core.replica.committer().has_failed();
         match self.run_step(&task, scope) {
             Err(error) if is_no_step(error.outcome(), is_command) => otherwise(task.clone()),
             Err(CommandError::Fault(Fault::Stopped)) => {
                 self.start_step(task.clone(), mode, otherwise)
             }
-            Err(error) => self.once_stored(error.into(), None, had_failed),
-            Ok(Started::Done(finished)) => self.once_stored(finished, None, had_failed),
+            Err(error) => self.core.once_stored(error.into(), None, had_failed),
+            Ok(Started::Done(finished)) => self.core.once_stored(finished, None, had_failed),
             Ok(started) => started,
         }
     }
 
     /// Sends a step to the coordinator of its first key.
     fn start_cluster_step(
-        self: &Arc<Self>,
+        self,
         task: Task,
         mode: ClientMode,
         is_command: bool,
@@ -120,7 +139,7 @@ impl Coordinator {
         };
         let options = &mut step.step_mut().options;
         (options.any_keys, options.one_database) = (true, mode == ClientMode::Cluster);
-        let (started, this) = (self.start(step), self.clone());
+        let (started, this) = (self.coordinator.start(step), self.coordinator.clone());
         if matches!(&started, Started::Done(it) if !is_no_step(it.outcome, is_command)) {
             return started;
         }
@@ -130,7 +149,7 @@ impl Coordinator {
                     // The last other member may have left meanwhile.
                     let is_sole = this.view.load().is_sole_everywhere();
                     this.finish(if is_sole {
-                        this.start_step(task, mode, otherwise)
+                        this.multi_key().start_step(task, mode, otherwise)
                     } else {
                         otherwise(task)
                     })
@@ -142,25 +161,28 @@ impl Coordinator {
     }
 
     /// The regions of the keys that commands name; `None` if a key is too long.
-    fn named_regions(&self, calls: &[(Db, Call)]) -> Option<BTreeSet<Region>> {
+    fn named_regions(self, calls: &[(Db, Call)]) -> Option<BTreeSet<Region>> {
         let keys = calls
             .iter()
             .flat_map(|(db, call)| call.keys().map(move |key| (*db, key)));
         // A script without keys names the empty one. If that is really used, it is locked then.
         keys.filter(|(_, key)| !key.is_empty())
-            .map(|(db, key)| (key.len() <= MAX_KEY_BYTES).then(|| self.region_of(db, key)))
+            .map(|(db, key)| (key.len() <= MAX_KEY_BYTES).then(|| self.core.region_of(db, key)))
             .collect()
     }
 
     /// Whether a step would keep its thread waiting: for an export to begin, for a slow script, or for long work.
     fn is_held_up(
-        &self,
+        self,
         task: &Task,
         regions: &BTreeSet<Region>,
         keys: &impl Fn() -> KeySet,
     ) -> bool {
-        let (running, long_work) = (&self.scripts.running, self.replica.long_work());
-        self.feeds.gate.is_closed() && matches!(task.spec.in_step(), Handler::Write(_))
+        let (running, long_work) = (
+            self.coordinator.scripts.running(),
+            self.core.replica.long_work(),
+        );
+        self.coordinator.feeds.gate.is_closed() && matches!(task.spec.in_step(), Handler::Write(_))
             || running
                 .holding_one_of(|held| regions.contains(&held))
                 .is_some()
@@ -169,22 +191,22 @@ impl Coordinator {
 
     /// Waits without a thread until a step is no longer held up.
     async fn await_regions(
-        &self,
+        self,
         task: &Task,
         regions: &BTreeSet<Region>,
         keys: &KeySet,
     ) -> Result<(), CommandError> {
         while self.is_held_up(task, regions, &|| keys.clone()) {
-            self.feeds.gate.pass().await;
+            self.coordinator.feeds.gate.pass().await;
             for region in regions {
-                self.scripts.running.wait_for(*region).await?;
-                self.await_keys(*region, || keys.clone()).await;
+                self.coordinator.scripts.running().wait_for(*region).await?;
+                self.coordinator.await_keys(*region, || keys.clone()).await;
             }
         }
         Ok(())
     }
 
-    fn run_step(&self, task: &Task, scope: StepScope) -> Result<Started, CommandError> {
+    fn run_step(self, task: &Task, scope: StepScope) -> Result<Started, CommandError> {
         if let Some(first) = scope.regions.first() {
             trace::note(Step::Coordinates(first.partition));
         }
@@ -192,6 +214,7 @@ impl Coordinator {
             Handler::Write(write) => self.write_step(task, write, scope),
             Handler::Read(read) => {
                 let reply = self
+                    .core
                     .replica
                     .view_step(scope, |view| read(&task.call(), view))?;
                 trace::note(Step::Evaluated);
@@ -206,18 +229,21 @@ impl Coordinator {
     }
 
     fn write_step(
-        &self,
+        self,
         task: &Task,
         command: WriteCommand,
         scope: StepScope,
     ) -> Result<Started, CommandError> {
         let mut noted = Noted::default();
         let writer = task.quorum.writer.map(Attribution::to);
-        let done = self.replica.update_step(scope, |draft| {
+        let done = self.core.replica.update_step(scope, |draft| {
             trace::note(Step::Locked);
-            let reply = self.change(&task.call(), command, draft, &mut noted);
+            let reply = self
+                .coordinator
+                .evaluator
+                .change(&task.call(), command, draft, &mut noted);
             // An export may have copied some of its regions before it locked them.
-            if self.feeds.gate.is_closed() {
+            if self.coordinator.feeds.gate.is_closed() {
                 return Err(Fault::Stopped.into());
             }
             reply.map(|reply| {
@@ -228,23 +254,18 @@ impl Coordinator {
             })
         });
         drop(writer);
-        let ((reply, changed), commit) = done.inspect_err(|_| self.discard(&mut noted))?;
-        self.tell_of(noted);
+        let ((reply, changed), commit) =
+            done.inspect_err(|_| self.coordinator.evaluator.discard(&mut noted))?;
+        self.coordinator.publisher.publish_noted(noted);
         let Some(commit) = commit else {
             return Ok(Started::Done(Finished::done(reply, None)));
         };
-        trace::note(Step::Tells(0));
+        trace::note(Step::Replicates(0));
         let started = Started::Committed(Finished::done(reply, Some(commit.last)), commit.ticket);
-        Ok(self.waiters.serving_changed(task, changed, started))
-    }
-
-    /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
-    pub(in crate::replication) fn note_use(&self, db: Db, call: &Call, now: u64) {
-        if !call.spec.only_looks {
-            let stats = self.replica.access_stats();
-            call.keys()
-                .for_each(|key| stats.note(db, key, now, call.spec.counts_as_write()));
-        }
+        Ok(self
+            .coordinator
+            .waiters
+            .serving_changed(task, changed, started))
     }
 }
 

@@ -15,6 +15,7 @@ use crate::base::glob;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
+use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
 use crate::cluster::ClusterView;
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::core::spec::ClusterCall;
@@ -22,8 +23,8 @@ use crate::env::blocking;
 use crate::model::RowKey;
 use crate::peer::{Request, Response};
 use crate::replica::Tally;
-use crate::replication::step::{TIMEOUTS, swap, takeover};
-use crate::replication::{ConnectionWrites, Coordinator, Finished, Task};
+use crate::replication::step::{swap, takeover};
+use crate::replication::{ConnectionWrites, Coordinator, CoordinatorCore, Finished, Task};
 use crate::resp::Reply;
 use crate::ring::{MemberRole, Slot, Token};
 
@@ -90,14 +91,19 @@ impl Coordinator {
                 pattern,
                 kind,
                 count,
-            } => self.scan(scope, db, cursor, pattern, kind, count).await,
-            ClusterCall::Keys(pattern) => self.keys(scope, db, &pattern).await,
+            } => {
+                self.scanner()
+                    .scan(scope, db, cursor, pattern, kind, count)
+                    .await
+            }
+            ClusterCall::Keys(pattern) => self.scanner().keys(scope, db, &pattern).await,
             ClusterCall::DbSize => self
-                .across_failovers(db, || self.tally_of(scope, db))
+                .scanner()
+                .across_failovers(db, || self.scanner().tally_of(scope, db))
                 .await
                 .map(|tally| Reply::Int(tally.keys as i64)),
-            ClusterCall::RandomKey => self.random_key(scope, db).await,
-            ClusterCall::Flush(which) => return self.flush(scope, which).await,
+            ClusterCall::RandomKey => self.scanner().random_key(scope, db).await,
+            ClusterCall::Flush(which) => return self.clearer().flush(scope, which).await,
             ClusterCall::Swap(dbs) => return Box::pin(swap::run(self, &task, dbs)).await,
             // The task that serves the connection looks and keeps what is seen, or waits.
             ClusterCall::Watch(_) | ClusterCall::Sleep { .. } | ClusterCall::SetReaping(_) => {
@@ -112,45 +118,72 @@ impl Coordinator {
                 );
             }
             ClusterCall::Listening(asked) if scope == ScanScope::OwnSlots => {
-                Ok(asked.combine(vec![self.listening_here(&asked)]))
+                Ok(asked.combine(vec![self.publisher.listening_here(&asked)]))
             }
-            ClusterCall::Listening(asked) => Ok(self.listening(&asked).await),
-            ClusterCall::Scripts(asked) => return self.about_scripts(asked).await,
+            ClusterCall::Listening(asked) => Ok(self.publisher.listening(&asked).await),
+            ClusterCall::Scripts(asked) => return self.script_catalog().about_scripts(asked).await,
             ClusterCall::CountInSlot(slot) => self
+                .scanner()
                 .keys_in_slot(db, slot, usize::MAX)
                 .await
                 .map(|keys| Reply::Int(keys.len() as i64)),
             ClusterCall::KeysInSlot { slot, count } => self
+                .scanner()
                 .keys_in_slot(db, slot, count)
                 .await
                 .map(|keys| Reply::array(keys.into_iter().map(Reply::Bulk))),
-            ClusterCall::Where(key) => Ok(self.where_is(db, &key).await),
+            ClusterCall::Where(key) => Ok(self.scanner().where_is(db, &key).await),
             ClusterCall::CopyTo {
                 source,
                 destination,
                 db,
                 replace,
             } => {
-                return self.copy(&task, &source, &destination, db, replace).await;
+                return self
+                    .key_by_key(&task)
+                    .copy(&source, &destination, db, replace)
+                    .await;
             }
-            ClusterCall::Move { key, db } => return self.move_key(&task, &key, db).await,
+            ClusterCall::Move { key, db } => {
+                return self.key_by_key(&task).move_key(&key, db).await;
+            }
             ClusterCall::Wait {
                 replicas,
                 timeout_ms,
-            } => Ok(self.wait((db, &wrote), replicas, timeout_ms).await),
+            } => Ok(self
+                .copy_counter()
+                .wait((db, &wrote), replicas, timeout_ms)
+                .await),
             ClusterCall::WaitAof {
                 local,
                 replicas,
                 timeout_ms,
             } => Ok(self
+                .copy_counter()
                 .wait_aof((db, &wrote), local, replicas, timeout_ms)
                 .await),
         };
         reply.map_or_else(Finished::not_done, Finished::reply)
     }
 
+    pub fn scanner(self: &Arc<Self>) -> KeyScanner<'_> {
+        KeyScanner {
+            coordinator: self,
+            core: &self.core,
+        }
+    }
+}
+
+/// Lists and counts keys at the coordinators of their partitions.
+#[derive(Clone, Copy)]
+pub struct KeyScanner<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    core: &'a CoordinatorCore,
+}
+
+impl KeyScanner<'_> {
     async fn scan(
-        self: &Arc<Self>,
+        self,
         scope: ScanScope,
         db: Db,
         cursor: u64,
@@ -196,12 +229,7 @@ impl Coordinator {
         ]))
     }
 
-    async fn keys(
-        self: &Arc<Self>,
-        scope: ScanScope,
-        db: Db,
-        pattern: &Bytes,
-    ) -> Result<Reply, SweepError> {
+    async fn keys(self, scope: ScanScope, db: Db, pattern: &Bytes) -> Result<Reply, SweepError> {
         let all = glob::is_everything(pattern);
         let mut from = Some(0);
         let (mut found, mut growth) = (Vec::new(), HEADROOM.growth());
@@ -223,13 +251,13 @@ impl Coordinator {
 
     /// Asks again while a coordinator does not answer, and enough owners are left to replace it.
     async fn across_failovers<T, F: Future<Output = Result<T, SweepError>>>(
-        &self,
+        self,
         db: Db,
         ask: impl Fn() -> F,
     ) -> Result<T, SweepError> {
-        let deadline = Instant::now() + self.timeout * TIMEOUTS;
+        let deadline = Instant::now() + STEP.of(self.core.timeout);
         let may_recover = || {
-            let view = self.view.load();
+            let view = self.core.view.load();
             view.has_steps()
                 && view
                     .ring
@@ -243,12 +271,12 @@ impl Coordinator {
                     if error.may_be_failover() && Instant::now() < deadline && may_recover() => {}
                 answer => return answer,
             }
-            self.terms.step_back(4).await;
+            self.coordinator.terms.step_back(4).await;
         }
     }
 
     async fn page(
-        self: &Arc<Self>,
+        self,
         scope: ScanScope,
         db: Db,
         token: u64,
@@ -260,20 +288,20 @@ impl Coordinator {
 
     /// Some visible keys, or those of a kind, from a token on, as the coordinator of its partition has them; about so many.
     async fn page_once(
-        self: &Arc<Self>,
+        self,
         scope: ScanScope,
         db: Db,
         token: u64,
         (count, of): (u32, Option<Kind>),
     ) -> Result<KeyPage, SweepError> {
-        let partitions = self.replica.partitions();
+        let partitions = self.core.replica.partitions();
         let Some(first) = Token::from_raw(token) else {
             return Ok((Vec::new(), None));
         };
         let partition = partitions.of_token(first);
         let region = Region { db, partition };
         let (node, asked, _epoch) = {
-            let view = self.view.load();
+            let view = self.core.view.load();
             (
                 view.coordinator(partition).map(|node| view.way_to(node)),
                 is_asked(scope, &view, partition),
@@ -286,7 +314,7 @@ impl Coordinator {
             page = self.page_at(node, region, token, (count, of)).await;
         }
         if page.as_ref().is_err_and(SweepError::may_be_damage) {
-            let view = self.view.load_full();
+            let view = self.core.view.load_full();
             let owners = view.ring.owners_of(region).to_vec();
             for other in owners {
                 if other != node && view.counts(other) && page.is_err() {
@@ -307,18 +335,18 @@ impl Coordinator {
         Ok((keys, next.or_else(next_partition)))
     }
 
-    /// [`Coordinator::page_here`] at any node.
+    /// [`KeyScanner::page_here`] at any node.
     pub(in crate::replication) async fn page_at(
-        self: &Arc<Self>,
+        self,
         node: NodeId,
         region: Region,
         from: u64,
         (count, of): (u32, Option<Kind>),
     ) -> Result<KeyPage, SweepError> {
-        if node == self.view.load().me {
+        if node == self.core.view.load().me {
             return self.page_here(region, from, count, of).await;
         }
-        let call = self.env.call(
+        let call = self.core.env.call(
             node,
             &Request::Scan {
                 region,
@@ -327,7 +355,11 @@ impl Coordinator {
                 of,
             },
         );
-        match self.within(Some(region), self.timeout * 5, call).await {
+        match self
+            .core
+            .within(Some(region), SCAN_PAGE.of(self.core.timeout), call)
+            .await
+        {
             Ok(Ok(Response::Keys { keys, next })) => Ok((keys, next)),
             Ok(Ok(Response::Refused(why))) => Err(SweepError::Refused(why)),
             _ => Err(SweepError::ScanUnanswered(node)),
@@ -336,27 +368,29 @@ impl Coordinator {
 
     /// A page of visible keys from this node's rows; the next token only within the region.
     pub async fn page_here(
-        self: &Arc<Self>,
+        self,
         region: Region,
         token: u64,
         count: u32,
         of: Option<Kind>,
     ) -> Result<KeyPage, SweepError> {
-        let _pinned = self.syncs.pin(&[region]);
+        let _pinned = self.coordinator.syncs.pin(&[region]);
         // Leases spare the next pages their question.
-        self.leases.cover_read(&self.view.load(), region, 2);
-        if !takeover::await_settled(self, &[region]).await {
+        self.coordinator
+            .leases
+            .cover_read(&self.core.view.load(), region, 2);
+        if !takeover::await_settled(self.coordinator, &[region]).await {
             return Err(SweepError::Unsettled);
         }
-        self.syncs.catch_up_to_read(&[region]).await?;
-        let now = self.env.now_ms();
-        if self.replica.tally(region).keys == 0 {
+        self.coordinator.syncs.catch_up_to_read(&[region]).await?;
+        let now = self.core.env.now_ms();
+        if self.core.replica.tally(region).keys == 0 {
             return Ok((Vec::new(), None));
         }
         // A key that was acknowledged must be seen, and scans read the store.
-        let replica = self.replica.clone();
-        replica.committer().wait(replica.committer().last()).await?;
-        let scanned = blocking(&*self.env, move || {
+        let replica = self.core.replica.clone();
+        self.core.await_stored().await?;
+        let scanned = blocking(&*self.core.env, move || {
             replica.scan(region, token, count as usize, now, of)
         })
         .await;
@@ -371,7 +405,7 @@ impl Coordinator {
 
     /// Keys of a slot, at most `count`.
     async fn keys_in_slot(
-        self: &Arc<Self>,
+        self,
         db: Db,
         slot: Slot,
         count: usize,
@@ -394,15 +428,15 @@ impl Coordinator {
         Ok(found)
     }
 
-    async fn random_key(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Reply, SweepError> {
+    async fn random_key(self, scope: ScanScope, db: Db) -> Result<Reply, SweepError> {
         const TRIES: u64 = 64;
-        let start = self.env.random() & Token::MAX.raw();
+        let start = self.core.env.random() & Token::MAX.raw();
         let mut from = start;
         let mut wrapped = false;
         loop {
             let (keys, next) = self.page(scope, db, from, (TRIES as u32, None)).await?;
             if !keys.is_empty() {
-                let at = (self.env.random() % keys.len() as u64) as usize;
+                let at = (self.core.env.random() % keys.len() as u64) as usize;
                 return Ok(Reply::bulk_or_nil(
                     keys.into_iter().nth(at).map(|(_, key)| key),
                 ));
@@ -417,28 +451,22 @@ impl Coordinator {
     }
 
     /// Tallies of a database, summed over all partitions.
-    pub async fn db_tally(self: &Arc<Self>, db: Db) -> Result<Tally, SweepError> {
+    pub async fn db_tally(self, db: Db) -> Result<Tally, SweepError> {
         self.tally_of(ScanScope::Everywhere, db).await
     }
 
-    async fn tally_of(self: &Arc<Self>, scope: ScanScope, db: Db) -> Result<Tally, SweepError> {
+    async fn tally_of(self, scope: ScanScope, db: Db) -> Result<Tally, SweepError> {
         let mut sum = Tally::default();
-        let _epoch = self.view.load().epoch.clone();
+        let _epoch = self.core.view.load().epoch.clone();
         let asked =
             self.by_coordinator(scope, [db])?
                 .into_iter()
                 .map(|(node, regions)| async move {
-                    if node == self.view.load().me {
+                    if node == self.core.view.load().me {
                         return self.tally_here(&regions).await.ok();
                     }
-                    match self
-                        .within(
-                            None,
-                            self.timeout,
-                            self.env.call(node, &Request::Tally(regions)),
-                        )
-                        .await
-                    {
+                    let call = self.core.env.call(node, &Request::Tally(regions));
+                    match self.core.within(None, self.core.timeout, call).await {
                         Ok(Ok(Response::Tally(tally))) => Some(tally),
                         _ => None,
                     }
@@ -450,27 +478,29 @@ impl Coordinator {
     }
 
     /// Sum of this node's facts on some regions.
-    pub async fn tally_here(self: &Arc<Self>, regions: &[Region]) -> Result<Tally, SweepError> {
-        self.replica.intake().check_sound()?;
-        let _pinned = self.syncs.pin(regions);
-        if !takeover::await_settled(self, regions).await {
+    pub async fn tally_here(self, regions: &[Region]) -> Result<Tally, SweepError> {
+        self.core.replica.intake().check_sound()?;
+        let _pinned = self.coordinator.syncs.pin(regions);
+        if !takeover::await_settled(self.coordinator, regions).await {
             return Err(SweepError::Unsettled);
         }
-        self.syncs.catch_up_to_read(regions).await?;
-        let known = regions.iter().filter(|region| self.replica.knows(**region));
+        self.coordinator.syncs.catch_up_to_read(regions).await?;
+        let known = regions
+            .iter()
+            .filter(|region| self.core.replica.knows(**region));
         Ok(known.fold(Tally::default(), |mut sum, region| {
-            sum.add(&self.replica.tally(*region));
+            sum.add(&self.core.replica.tally(*region));
             sum
         }))
     }
 
     /// The regions of some databases, grouped by coordinator.
     pub(super) fn by_coordinator(
-        &self,
+        self,
         scope: ScanScope,
         dbs: impl IntoIterator<Item = Db>,
     ) -> Result<BTreeMap<NodeId, Vec<Region>>, SweepError> {
-        let view = self.view.load();
+        let view = self.core.view.load();
         let mut nodes: BTreeMap<NodeId, Vec<Region>> = BTreeMap::new();
         for db in dbs {
             for partition in view
@@ -492,10 +522,10 @@ impl Coordinator {
 
     /// Everything about where a key lies: its preference list, which nodes are live, and what each
     /// owner holds.
-    async fn where_is(&self, db: Db, key: &Bytes) -> Reply {
-        let region = self.region_of(db, key);
+    async fn where_is(self, db: Db, key: &Bytes) -> Reply {
+        let region = self.core.region_of(db, key);
         let token = Token::of(key);
-        let view = self.view.load_full();
+        let view = self.core.view.load_full();
         let coordinator = view.coordinator(region.partition);
         let nodes = view.ring.roles(region).map(|(node, role)| {
             let view = view.clone();
@@ -543,15 +573,18 @@ impl Coordinator {
     }
 
     /// Dots of a key's versions at a node; none if it does not answer.
-    async fn held_at(&self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<String>> {
+    async fn held_at(self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<String>> {
         let row = RowKey::head(region.db, key);
-        if node == self.view.load().me {
-            let cell = self.replica.cell(region, &row).ok()?;
+        if node == self.core.view.load().me {
+            let cell = self.core.replica.cell(region, &row).ok()?;
             return Some(cell.dots().map(|dot| dot.to_string()).collect());
         }
-        let asking = self.syncs.ask_row(node, region, &row, Vec::new());
-        let mut held = timeout(self.timeout, asking).await.ok()?.ok()?;
-        self.transfers.decline(node, &mut held);
+        let asking = self
+            .coordinator
+            .syncs
+            .ask_row(node, region, &row, Vec::new());
+        let mut held = timeout(self.core.timeout, asking).await.ok()?.ok()?;
+        self.coordinator.transfers.decline(node, &mut held);
         let versions = held.rows.iter().flat_map(|(_, change)| &change.new);
         Some(versions.map(|version| version.dot.to_string()).collect())
     }

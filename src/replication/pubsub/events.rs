@@ -4,33 +4,18 @@
 //! A step's events are sent once it has committed, and an unfenced write's when it is in this node's memory. One that is
 //! withdrawn later, because another coordinator wrote beside it, has been told of all the same.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::Publisher;
 use super::monitors::ScriptLines;
 use crate::base::id::{Db, Region};
 use crate::commands::events::{self, Classes, Event};
 use crate::commands::node::pubsub::News;
 use crate::metrics;
 use crate::model::{Draft, Fault};
-use crate::replication::{Coordinator, Task};
-
-/// Which events are published.
-#[derive(Default)]
-pub struct Notified(AtomicU32);
-
-impl Notified {
-    /// Sets the classes of events to publish.
-    pub fn set(&self, classes: Classes) {
-        self.0.store(classes.0, Ordering::Relaxed);
-    }
-
-    /// The classes of events that are published.
-    pub fn classes(&self) -> Classes {
-        Classes(self.0.load(Ordering::Relaxed))
-    }
-}
+use crate::replication::Task;
 
 /// The events and messages to publish once a change is in memory.
 #[derive(Default)]
@@ -44,31 +29,7 @@ pub(in crate::replication) struct Noted {
     pub offsets: Vec<(Bytes, u128)>,
 }
 
-impl Coordinator {
-    /// Has `reap` delete what has ended of a key, or of its fields, tells the other owners of that, and subscribers.
-    pub fn reap_key(
-        &self,
-        region: Region,
-        now: u64,
-        reap: impl FnOnce(&mut Draft) -> Result<bool, Fault>,
-    ) -> Result<(), Fault> {
-        let told = self.notified.classes().any();
-        let mut noted = Noted::default();
-        let reap = |draft: &mut Draft| {
-            if told {
-                draft.save();
-            }
-            reap(draft)?;
-            noted.expired = draft.outlived();
-            noted.events = events::of_reaping(draft);
-            Ok::<(), Fault>(())
-        };
-        self.replica
-            .update(region, now, reap, Some(|delta, _| self.replicate(delta)))?;
-        self.tell_of(noted);
-        Ok(())
-    }
-
+impl Publisher {
     /// Deletes the expired keys and fields that a step has met in some regions, and notes their events.
     pub(in crate::replication) fn reap_met(
         &self,
@@ -79,7 +40,7 @@ impl Coordinator {
         for head in draft.expired_keys(is_meant) {
             draft.save();
             draft.reap_all(head)?;
-            if self.notified.classes().any() {
+            if self.classes().any() {
                 noted.events.extend(events::of_reaping(draft));
             }
         }
@@ -88,7 +49,7 @@ impl Coordinator {
     }
 
     /// Counts and publishes what a change has to tell of.
-    pub(in crate::replication) fn tell_of(&self, noted: Noted) {
+    pub(in crate::replication) fn publish_noted(&self, noted: Noted) {
         if noted.expired > 0 {
             metrics::EXPIRED_KEYS.add(noted.expired as u64);
         }
@@ -104,55 +65,34 @@ impl Coordinator {
 
     /// Publishes keyspace events.
     pub fn notify(&self, noted: impl IntoIterator<Item = Event>) {
-        let classes = self.notified.classes();
-        for Event {
-            class,
-            name,
-            db,
-            key,
-            fields,
-        } in noted
-        {
-            if !classes.has(class) {
-                continue;
-            }
-            if classes.has(Classes::KEYSPACE) {
-                let channel = channel("keyspace", db, &key);
-                self.publish(News {
-                    shard: false,
-                    channel,
-                    message: name.clone(),
-                });
-            }
-            if classes.has(Classes::KEYEVENT) {
-                let channel = channel("keyevent", db, &name);
-                self.publish(News {
-                    shard: false,
-                    channel,
-                    message: key.clone(),
-                });
-            }
-            if classes.has_subkeys() && !fields.is_empty() {
-                self.notify_subkeys(classes, db, (&name, &key), &fields);
-            }
+        let classes = self.classes();
+        for event in noted.into_iter().filter(|it| classes.has(it.class)) {
+            self.publish_event(classes, event);
         }
     }
 
-    /// Publishes an event with its fields.
-    fn notify_subkeys(
-        &self,
-        classes: Classes,
-        db: Db,
-        (name, key): (&[u8], &[u8]),
-        fields: &[Bytes],
-    ) {
+    /// Publishes an event on the channels that `classes` enables.
+    fn publish_event(&self, classes: Classes, event: Event) {
+        let (db, name, key, fields) = (event.db, &event.name, &event.key, &event.fields);
+        let send = |kind: &str, of: &[u8], message| {
+            self.publish(News {
+                shard: false,
+                channel: channel(kind, db, of),
+                message,
+            });
+        };
+        if classes.has(Classes::KEYSPACE) {
+            send("keyspace", key, name.clone());
+        }
+        if classes.has(Classes::KEYEVENT) {
+            send("keyevent", name, key.clone());
+        }
+        if !classes.has_subkeys() || fields.is_empty() {
+            return;
+        }
         let publish = |class, kind: &str, of: &[&[u8]], message: &[&[u8]]| {
             if classes.has(class) {
-                self.publish(News {
-                    shard: false,
-                    channel: channel(kind, db, &of.concat()),
-                    message: message.concat().into(),
-                });
+                send(kind, &of.concat(), message.concat().into());
             }
         };
         let counted = |text: &[u8]| [format!("{}:", text.len()).as_bytes(), text].concat();
@@ -190,17 +130,27 @@ impl Coordinator {
 
     /// Publishes that a command has written a key, whose work was done by commands between nodes.
     pub(in crate::replication) fn notify_own(&self, task: &Task, key: &Bytes) {
-        if self.notified.classes().any() {
+        if self.classes().any() {
             self.notify([events::own(task.spec, task.db, key)]);
         }
     }
 
-    /// Publishes one keyspace event.
-    pub fn notify_one(&self, db: Db, class: Classes, name: &'static str, key: &Bytes) {
-        if self.notified.classes().any() {
+    /// Publishes one keyspace event of the generic class.
+    pub fn notify_generic(&self, db: Db, name: &'static str, key: &Bytes) {
+        if self.classes().any() {
             let name = Bytes::from_static(name.as_bytes());
-            self.notify([Event::new(class, name, db, key)]);
+            self.notify([Event::new(Classes::GENERIC, name, db, key)]);
         }
+    }
+
+    /// Sets the classes of events to publish.
+    pub fn set_classes(&self, classes: Classes) {
+        self.classes.store(classes.0, Ordering::Relaxed);
+    }
+
+    /// The classes of events that are published.
+    pub fn classes(&self) -> Classes {
+        Classes(self.classes.load(Ordering::Relaxed))
     }
 }
 

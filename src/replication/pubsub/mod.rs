@@ -4,3 +4,32 @@ pub mod events;
 pub mod monitors;
 pub mod publish;
 pub mod subscriber_counts;
+
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, OnceLock};
+
+use self::publish::Audience;
+use super::CoordinatorCore;
+use crate::base::budget::Budget;
+
+/// Sends messages, keyspace events and `MONITOR` lines to the subscribers of all nodes.
+pub struct Publisher {
+    core: Arc<CoordinatorCore>,
+    /// This node's subscribers.
+    audience: OnceLock<Arc<dyn Audience>>,
+    /// The classes of keyspace events that are published.
+    classes: AtomicU32,
+    /// The lines of `MONITOR` that are on their way to peers.
+    unconfirmed_lines: Arc<Budget>,
+}
+
+impl Publisher {
+    pub(super) fn new(core: &Arc<CoordinatorCore>) -> Arc<Self> {
+        Arc::new(Publisher {
+            core: core.clone(),
+            audience: OnceLock::new(),
+            classes: AtomicU32::default(),
+            unconfirmed_lines: Arc::default(),
+        })
+    }
+}

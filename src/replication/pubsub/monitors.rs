@@ -9,10 +9,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
+use super::Publisher;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::NodeId;
+use crate::base::timeouts::replication::MONITOR_LINES;
 use crate::peer::{Request, Response, ServerRequest};
-use crate::replication::Coordinator;
 
 /// The longest line that is sent to a peer.
 const LONGEST: usize = 64 << 10;
@@ -50,14 +51,14 @@ impl ScriptLines {
     }
 }
 
-impl Coordinator {
+impl Publisher {
     /// Shows lines to the monitors of all nodes.
     pub fn show(&self, lines: &[Bytes]) {
         let Some(audience) = self.audience.get() else {
             return;
         };
         audience.show(lines);
-        let view = self.view.load();
+        let view = self.core.view.load();
         for &peer in view.nodes.keys() {
             if audience.subscribers().is_monitored_by(peer) && view.is_live(peer) {
                 lines
@@ -76,9 +77,10 @@ impl Coordinator {
         let bytes = lines.iter().map(|line| LINE_BYTES + line.len()).sum();
         let share = self.unconfirmed_lines.force(bytes);
         let call = self
+            .core
             .env
             .call(peer, &Request::Server(ServerRequest::Monitored { lines }));
-        self.env.spawn(Box::pin(async move {
+        self.core.env.spawn(Box::pin(async move {
             let _ = call.await;
             drop(share);
         }));
@@ -100,7 +102,11 @@ impl Coordinator {
             let response = answer.await;
             if this.unconfirmed_lines.used() > 0 {
                 let last = Request::Server(ServerRequest::Monitored { lines: Vec::new() });
-                let _ = timeout(this.timeout / 4, this.env.call(peer, &last)).await;
+                let _ = timeout(
+                    MONITOR_LINES.of(this.core.timeout),
+                    this.core.env.call(peer, &last),
+                )
+                .await;
             }
             response
         })

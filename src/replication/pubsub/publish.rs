@@ -11,22 +11,20 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use tokio::time::timeout;
 
+use super::Publisher;
 use super::subscriber_counts::SubscriberCounts;
 use crate::base::id::Db;
 use crate::commands::Call;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::metrics;
 use crate::peer::{Request, Response};
-use crate::replication::Coordinator;
 use crate::resp::Reply;
 
 /// The subscribers of this node.
 pub trait Audience: Send + Sync {
     /// Delivers a message to the subscribers; answers how many they are.
-    fn hear(&self, news: &News) -> usize;
+    fn deliver(&self, news: &News) -> usize;
 
     /// How many subscribers a message would reach.
     fn count(&self, news: &News) -> usize;
@@ -44,7 +42,7 @@ pub trait Audience: Send + Sync {
     fn show(&self, lines: &[Bytes]);
 }
 
-impl Coordinator {
+impl Publisher {
     /// Sets this node's subscribers. Once: a node serves one server for as long as it is there.
     pub fn set_audience(&self, audience: Arc<dyn Audience>) {
         let _ = self.audience.set(audience);
@@ -53,28 +51,28 @@ impl Coordinator {
     /// Sends a message to all nodes' subscribers; answers how many of them this node has. Waits for nobody.
     pub fn publish(&self, news: News) -> usize {
         metrics::PUBLISHED.increment();
-        let here = self.hear(&news);
-        let view = self.view.load();
+        let here = self.deliver(&news);
+        let view = self.core.view.load();
         if !view.is_alone() {
             let request = Request::Publish(news);
             let others = view.nodes.keys().filter(|node| **node != view.me);
-            others.for_each(|node| drop(self.env.call(*node, &request)));
+            others.for_each(|node| drop(self.core.env.call(*node, &request)));
         }
         here
     }
 
     /// How many subscribers of other nodes a message would reach.
     pub fn receivers_elsewhere(&self, news: &News) -> usize {
-        let view = self.view.load();
+        let view = self.core.view.load();
         let audience = self.audience.get().filter(|_| !view.is_alone());
         audience.map_or(0, |it| it.subscribers().receivers(&view, news))
     }
 
     /// Lets this node's subscribers have a message.
-    pub fn hear(&self, news: &News) -> usize {
+    pub fn deliver(&self, news: &News) -> usize {
         self.audience
             .get()
-            .map_or(0, |audience| audience.hear(news))
+            .map_or(0, |audience| audience.deliver(news))
     }
 
     /// What this node answers about its subscribers.
@@ -91,19 +89,22 @@ impl Coordinator {
     pub(in crate::replication) async fn listening(&self, asked: &Listening) -> Reply {
         let here = self.listening_here(asked);
         let request = Request::Listening(asked.clone());
-        let view = self.view.load_full();
-        let others = view
-            .nodes
-            .keys()
-            .filter(|node| **node != view.me && view.is_live(**node));
-        let calls = others.map(|node| timeout(self.timeout, self.env.call(*node, &request)));
-        let answers = join_all(calls)
-            .await
-            .into_iter()
-            .filter_map(|answer| match answer {
-                Ok(Ok(Response::Reply { reply, .. })) => Some(reply),
-                _ => None,
-            });
+        let answers = self.core.ask_all(&request).await.into_iter();
+        let answers = answers.filter_map(|answer| match answer {
+            Response::Reply { reply, .. } => Some(reply),
+            _ => None,
+        });
         asked.combine([here].into_iter().chain(answers).collect())
+    }
+
+    /// How many subscribers of all nodes a message would reach.
+    pub fn receivers(&self, news: &News) -> usize {
+        let here = self.audience.get().map_or(0, |it| it.count(news));
+        here.saturating_add(self.receivers_elsewhere(news))
+    }
+
+    /// The `MONITOR` line for a script's command, if any node has monitors.
+    pub fn line_of_script(&self, db: Db, call: &Call) -> Option<Bytes> {
+        self.audience.get()?.line_of_script(db, call)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::sync::SyncError;
+use super::sync::{SyncError, Syncs};
 use super::throttle::Work;
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
@@ -12,7 +12,8 @@ use crate::metrics;
 use crate::model::Fault;
 use crate::model::text::parts_of;
 use crate::replica::Replica;
-use crate::replication::Coordinator;
+use crate::replication::transfer::Transfers;
+use crate::replication::{Coordinator, CoordinatorCore};
 use crate::storage::DamagedPart;
 
 /// Which large values are read.
@@ -24,15 +25,33 @@ pub enum ValueScope {
     Damaged,
 }
 
+/// Verifies large values, and replaces damaged ones with copies from peers.
+#[derive(Clone, Copy)]
+pub struct ValueScrubber<'a> {
+    core: &'a CoordinatorCore,
+    syncs: &'a Syncs,
+    transfers: &'a Transfers,
+}
+
 impl Coordinator {
+    pub fn value_scrubber(&self) -> ValueScrubber<'_> {
+        ValueScrubber {
+            core: &self.core,
+            syncs: &self.syncs,
+            transfers: &self.transfers,
+        }
+    }
+}
+
+impl ValueScrubber<'_> {
     /// Reads large values as background work, and replaces those that are damaged. Returns what no peer has, which stays in
     /// the register.
-    pub async fn check_values(&self, scope: ValueScope) -> Result<BTreeSet<DamagedPart>, Fault> {
-        let damage = self.replica.damage();
+    pub async fn check_values(self, scope: ValueScope) -> Result<BTreeSet<DamagedPart>, Fault> {
+        let damage = self.core.replica.damage();
         let mut met: BTreeSet<DamagedPart> = damage.parts().into_keys().collect();
         met.retain(|part| matches!(part, DamagedPart::Value(_)));
         let mut left = BTreeSet::new();
-        for region in self.replica.regions().collect::<Vec<_>>() {
+        for region in self.core.replica.regions().collect::<Vec<_>>() {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
                 let found = self.on_disk(move |it| it.large_rows(region, from)).await?;
@@ -55,18 +74,18 @@ impl Coordinator {
     }
 
     /// Counts bytes that were read to check them, and waits for the throttle.
-    pub async fn note_scrubbed(&self, bytes: usize) {
+    pub async fn note_scrubbed(self, bytes: usize) {
         if bytes > 0 {
             metrics::SCRUBBED_BYTES.add(bytes as u64);
-            self.throttle.take(Work::Repair, bytes as u64).await;
+            self.core.throttle.take(Work::Repair, bytes as u64).await;
         }
     }
 
-    async fn is_intact(&self, region: Region, row: &Bytes) -> Result<bool, Fault> {
-        let (row, damage) = (row.clone(), self.replica.damage());
+    async fn is_intact(self, region: Region, row: &Bytes) -> Result<bool, Fault> {
+        let (row, damage) = (row.clone(), self.core.replica.damage());
         let mut is_intact = true;
         for text in self.on_disk(move |it| it.open_large(region, &row)).await? {
-            for part in parts_of(0..text.len(), self.replica.pages().sizes().part) {
+            for part in parts_of(0..text.len(), self.core.replica.pages().sizes().part) {
                 let (text, failed_reads) = (text.clone(), damage.failed_reads());
                 match self.on_disk(move |_| Ok(text.read(part)?)).await {
                     Ok(bytes) => self.note_scrubbed(bytes.len()).await,
@@ -82,8 +101,8 @@ impl Coordinator {
     }
 
     /// Asks one holder after the other. Returns whether the row is whole again.
-    async fn fetch_copy(&self, region: Region, row: &Bytes) -> bool {
-        let peers = self.view.load().live_holders(region);
+    async fn fetch_copy(self, region: Region, row: &Bytes) -> bool {
+        let peers = self.core.view.load().live_holders(region);
         for peer in peers {
             match self.fetch_copy_from(peer, region, row).await {
                 Ok(true) => return true,
@@ -95,7 +114,7 @@ impl Coordinator {
     }
 
     async fn fetch_copy_from(
-        &self,
+        self,
         peer: NodeId,
         region: Region,
         row: &Bytes,
@@ -113,12 +132,12 @@ impl Coordinator {
     }
 
     async fn on_disk<T: Send + 'static>(
-        &self,
+        self,
         work: impl FnOnce(&Replica) -> Result<T, Fault> + Send + 'static,
     ) -> Result<T, Fault> {
-        self.replica.intake().check_sound()?;
-        let replica = self.replica.clone();
-        let done = blocking(&*self.env, move || work(&replica)).await;
+        self.core.replica.intake().check_sound()?;
+        let replica = self.core.replica.clone();
+        let done = blocking(&*self.core.env, move || work(&replica)).await;
         done.unwrap_or(Err(Fault::Stopped))
     }
 }

@@ -5,6 +5,8 @@
 //! region whose root and clock are the same on both sides costs one line of one message. Regions that differ are pulled a
 //! few side by side: most of a pull is waiting, for the other side, for disks, and for throttling.
 
+mod range_sync;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt};
 
 use super::throttle::Work;
 use crate::base::id::{NodeId, Partition, Region, Term};
+use crate::base::timeouts::replication::PULL;
 use crate::causality::Dot;
 use crate::env::{CallError, blocking};
 use crate::metrics;
@@ -25,6 +28,7 @@ use crate::replication::lease::HeldLeases;
 use crate::replication::transfer::{TransferError, Transfers};
 use crate::replication::write::term::HeldTerms;
 use crate::replication::{CoordinatorCore, GrantedTerm};
+use crate::storage::StoreError;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Partitions whose roots are asked for in one message.
@@ -107,7 +111,7 @@ impl From<TransferError> for SyncError {
 
 /// The pulling side of anti-entropy.
 pub struct Syncs {
-    pub(super) core: Arc<CoordinatorCore>,
+    core: Arc<CoordinatorCore>,
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     transfers: Arc<Transfers>,
@@ -157,7 +161,7 @@ impl Syncs {
         {
             let asked: Vec<_> = some
                 .iter()
-                .map(|region| self.hear_read_quorum(*region))
+                .map(|region| self.pull_read_quorum(*region))
                 .collect();
             try_join_all(asked).await?;
         }
@@ -168,7 +172,7 @@ impl Syncs {
     async fn catch_up_with_owners(&self, regions: &[Region]) -> Result<Vec<Region>, CatchUpError> {
         let (whole, mut lacking) = self.by_authority(regions);
         let unconfirmed = self.leases.unconfirmed(&whole).await.into_iter();
-        let (doubtful, mut unheard): (Vec<_>, _) =
+        let (doubtful, mut unanswered): (Vec<_>, _) =
             unconfirmed.partition(|it| self.leases.is_doubtful(*it, &whole));
         lacking.extend(doubtful);
         let no_claim = |_| std::future::ready(BTreeMap::new());
@@ -177,32 +181,32 @@ impl Syncs {
             .await?
             .is_none()
         {
-            unheard.extend(lacking);
+            unanswered.extend(lacking);
         }
-        Ok(unheard)
+        Ok(unanswered)
     }
 
-    async fn hear_read_quorum(&self, region: Region) -> Result<(), CatchUpError> {
+    async fn pull_read_quorum(&self, region: Region) -> Result<(), CatchUpError> {
         let view = self.core.view.load_full();
         let need =
             usize::from(self.core.quorums.read_of(region.db)).min(view.ring.owner_count(region));
-        let (mut heard, mut asked) = (0, FuturesUnordered::new());
+        let (mut responders, mut asked) = (0, FuturesUnordered::new());
         for slot in view.replica_slots(region).to_vec() {
             match (slot.counts(0, false), slot.node == view.me) {
-                (true, true) => heard += 1,
-                (true, false) => asked.push(self.hear_replica(slot.node, region)),
+                (true, true) => responders += 1,
+                (true, false) => asked.push(self.pull_replica(slot.node, region)),
                 (false, _) => {}
             }
         }
-        while heard < need {
-            heard += usize::from(asked.next().await.ok_or(CatchUpError::FewAnswers)?);
+        while responders < need {
+            responders += usize::from(asked.next().await.ok_or(CatchUpError::FewAnswers)?);
         }
         Ok(())
     }
 
     /// Whether this node now has all that a replica has. Clocks tell that: a stand-in's digest always differs.
-    async fn hear_replica(&self, peer: NodeId, region: Region) -> bool {
-        let hearing = async {
+    async fn pull_replica(&self, peer: NodeId, region: Region) -> bool {
+        let reading = async {
             let Ok(Response::Snapshot(theirs)) =
                 self.core.env.call(peer, &Request::Snapshot(region)).await
             else {
@@ -212,7 +216,7 @@ impl Syncs {
                 || self.sync_region(peer, region, Work::CatchUp).await.is_ok()
         };
         self.core
-            .within(Some(region), self.core.timeout, hearing)
+            .within(Some(region), self.core.timeout, reading)
             .await
             .unwrap_or(false)
     }
@@ -276,7 +280,11 @@ impl Syncs {
             let enough = self.pull_from_enough(&partitions, lacking, &holds).await;
             (enough, holds)
         };
-        match self.core.within(None, self.core.timeout * 5, pulling).await {
+        match self
+            .core
+            .within(None, PULL.of(self.core.timeout), pulling)
+            .await
+        {
             Ok((true, holds)) => Ok(Some(holds)),
             Ok((false, _)) if !strict => Ok(None),
             Ok((false, _)) => Err(CatchUpError::FewAnswers),
@@ -310,7 +318,7 @@ impl Syncs {
                     .insert(*partition);
             }
         }
-        let mut heard: BTreeMap<Partition, Vec<NodeId>> = BTreeMap::new();
+        let mut responders: BTreeMap<Partition, Vec<NodeId>> = BTreeMap::new();
         for (peer, shared) in peers {
             let shared: Vec<Partition> = shared.into_iter().collect();
             let pulled = self.sync_also(peer, &shared, asked, Work::CatchUp).await;
@@ -323,9 +331,9 @@ impl Syncs {
                 .partitions
                 .into_iter()
                 .filter(|at| pulled.votes && granted(at));
-            votes.for_each(|partition| heard.entry(partition).or_default().push(peer));
+            votes.for_each(|partition| responders.entry(partition).or_default().push(peer));
         }
-        let of = |partition: &Partition| heard.get(partition).map_or(&[][..], Vec::as_slice);
+        let of = |partition: &Partition| responders.get(partition).map_or(&[][..], Vec::as_slice);
         let enough = |region: &Region| {
             self.terms.is_enough_of(
                 *region,
@@ -465,12 +473,8 @@ impl Syncs {
                 None => return Err(SyncError::Changed),
             }
         };
-        self.core
-            .replica
-            .committer()
-            .wait(ticket)
-            .await
-            .map_err(|error| Fault::Store(error.to_string()))?;
+        let stored = self.core.replica.committer().wait(ticket);
+        stored.await.map_err(store_fault)?;
         metrics::SYNCED_REGIONS.increment();
         metrics::repaired(metrics::Cause::Sync, changed.rows);
         Ok(changed)
@@ -600,11 +604,7 @@ impl Syncs {
             _ => return Err(SyncError::Away),
         };
         // Rows of this side are listed from the store: what is in memory now must be there.
-        let committer = self.core.replica.committer();
-        committer
-            .wait(committer.last())
-            .await
-            .map_err(|error| Fault::Store(error.to_string()))?;
+        self.core.await_stored().await.map_err(store_fault)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
             let mine = self.core.replica.leaves(region, usize::from(*branch));
@@ -643,11 +643,7 @@ impl Syncs {
             Response::Snapshot(snapshot) => Arc::new(snapshot),
             _ => return Err(SyncError::Away),
         };
-        let committer = self.core.replica.committer();
-        committer
-            .wait(committer.last())
-            .await
-            .map_err(|error| Fault::Store(error.to_string()))?;
+        self.core.await_stored().await.map_err(store_fault)?;
         let keys: BTreeSet<&Bytes> = heads.iter().collect();
         let key_ranges = keys.into_iter().map(|head| KeyRange {
             from: head.clone(),
@@ -715,11 +711,15 @@ impl Syncs {
         };
         match self
             .core
-            .within(request.region(), self.core.timeout * 5, asking)
+            .within(request.region(), PULL.of(self.core.timeout), asking)
             .await
         {
             Ok(Ok(response)) => Ok(self.transfers.fetch_answer(peer, response).await?),
             _ => Err(SyncError::Away),
         }
     }
+}
+
+fn store_fault(error: StoreError) -> Fault {
+    Fault::Store(error.to_string())
 }

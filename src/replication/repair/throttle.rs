@@ -299,7 +299,7 @@ impl Controller {
     /// An interval is over: these times of the foreground were seen in it, background work took `used` bytes, and it
     /// `wanted` any.
     pub fn step(&mut self, seen: &BucketCounts, used: u64, wanted: bool) {
-        let fresh = self.look(seen);
+        let fresh = self.sample(seen);
         let calm = used == 0 && (!wanted || self.listen > 0);
         self.quiet = if calm {
             self.quiet.saturating_add(1)
@@ -314,7 +314,7 @@ impl Controller {
     }
 
     /// Takes in the foreground's times; answers which part of what is known is new.
-    fn look(&mut self, seen: &BucketCounts) -> f64 {
+    fn sample(&mut self, seen: &BucketCounts) -> f64 {
         let new = seen.total() as f32;
         let old = self.lately.weight();
         let keep = if old > 0.0 {
@@ -381,8 +381,8 @@ impl Controller {
     fn adjust(&mut self, used: u64, fresh: f64) -> ThrottleReason {
         let change = match (self.foreground(), self.limit()) {
             (Some(now), Some(limit)) => {
-                let room = 1.0 - now.as_secs_f64() / limit.as_secs_f64().max(1e-6);
-                (1.0 + room - MARGIN).clamp(CHANGE.0, CHANGE.1).powf(fresh)
+                let slack = 1.0 - now.as_secs_f64() / limit.as_secs_f64().max(1e-6);
+                (1.0 + slack - MARGIN).clamp(CHANGE.0, CHANGE.1).powf(fresh)
             }
             _ => CHANGE.1,
         };

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,6 +13,7 @@ use super::transaction;
 use crate::base::glob;
 use crate::base::headroom::HEADROOM;
 use crate::base::id::Db;
+use crate::base::timeouts::replication::{LIBRARIES_CACHED, LIBRARY_LOAD};
 use crate::commands::CommandError;
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::dump::BAD_FOOTER;
@@ -27,10 +27,6 @@ use crate::resp::{Arguments, Reply};
 
 /// The key whose fields are the libraries. No script is called so: those are named by 40 digits.
 pub const LIBRARIES_KEY: &[u8] = b"functions";
-/// How old what is kept may be.
-const FRESH: Duration = Duration::from_secs(1);
-/// How long a library may take to register its functions.
-const LOADING: Duration = Duration::from_millis(500);
 
 /// What begins a library in a dump.
 const OPCODE: u8 = 245;
@@ -103,7 +99,9 @@ impl Libraries {
     /// Whether they are to be read anew in the background: true for one caller only.
     fn is_due(&self) -> bool {
         let mut kept = self.kept.lock();
-        let due = kept.read.is_some_and(|read| read.elapsed() >= FRESH);
+        let due = kept
+            .read
+            .is_some_and(|read| read.elapsed() >= LIBRARIES_CACHED);
         if due {
             kept.read = Some(Instant::now());
         }
@@ -143,13 +141,16 @@ impl Overseer for LoadTimeout {
     }
 }
 
-fn command(words: &[&[u8]]) -> Arguments {
-    arguments(words.iter().map(|word| Bytes::copy_from_slice(word)))
+fn command(args: &[&[u8]]) -> Arguments {
+    arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)))
 }
 
 fn load(code: &Bytes) -> Result<Library, CommandError> {
     let (name, program) = read_library(code)?;
-    let functions = lua::load(&program, Arc::new(LoadTimeout(Instant::now() + LOADING)))?;
+    let functions = lua::load(
+        &program,
+        Arc::new(LoadTimeout(Instant::now() + LIBRARY_LOAD)),
+    )?;
     Ok(Library {
         name,
         program: Arc::new(program),
@@ -224,7 +225,10 @@ impl Libraries {
 
     async fn read_libraries(&self, coordinator: &Arc<Coordinator>) -> Result<Arc<Known>, Finished> {
         let (before, changes) = self.known();
-        let read = coordinator.own(&[b"HGETALL", LIBRARIES_KEY]).await;
+        let read = coordinator
+            .script_catalog()
+            .own(&[b"HGETALL", LIBRARIES_KEY])
+            .await;
         let fields = match read.reply {
             Reply::Map(fields) => fields,
             Reply::Long(long) => match long.whole() {
@@ -362,7 +366,7 @@ impl Libraries {
             commands.iter().map(|args| (Db::OWN, args)),
         );
         let done = Box::pin(coordinator.run(change)).await;
-        coordinator.forget_scripts(false).await;
+        coordinator.script_catalog().forget_scripts(false).await;
         match done.reply {
             Reply::Array(replies) => replies
                 .into_iter()
@@ -375,7 +379,7 @@ impl Libraries {
     fn function_stats(&self, coordinator: &Coordinator, known: &Known) -> Reply {
         let running = coordinator
             .scripts
-            .running
+            .running()
             .function()
             .map_or(Reply::Nil, |running| {
                 let called = [Bytes::from_static(b"fcall"), running.name.clone()]

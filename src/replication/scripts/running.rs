@@ -12,9 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
 
 use crate::base::id::{Db, Partition, Region};
+use crate::base::timeouts::replication::SLOW_SCRIPT;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::{Answer, CommandError};
 use crate::env::Env;
@@ -23,11 +25,6 @@ use crate::model::Fault;
 use crate::replica::Busy;
 use crate::replication::under_way::{Progress, UnderWay};
 use crate::resp::Reply;
-
-/// After this a script is slow.
-const SOON: Duration = Duration::from_millis(5);
-/// How often one that waits looks whether a slow script has ended.
-const LOOK: Duration = Duration::from_millis(5);
 
 const KILLED: [&str; 2] = [
     "Script killed by user with SCRIPT KILL...",
@@ -53,7 +50,7 @@ pub struct Running {
     /// When it next makes sure that others go on with its thread's work, in milliseconds since it began.
     aside: AtomicU64,
     /// Keeps other nodes waiting for it, and for the commands behind it.
-    under_way: Mutex<Option<UnderWay>>,
+    in_progress: Mutex<Option<UnderWay>>,
     all: Arc<All>,
     env: Arc<dyn Env>,
 }
@@ -69,6 +66,8 @@ struct All {
     /// After how many one is ended.
     timeout_ms: AtomicU64,
     progress: OnceLock<Arc<Progress>>,
+    /// Notified when a slow script ends, and when the threshold changes.
+    changed: Notify,
 }
 
 /// The scripts that run on a node.
@@ -86,7 +85,8 @@ impl Drop for RunGuard {
             .retain(|other| !Arc::ptr_eq(other, &self.0));
         if self.0.slow.load(Ordering::Relaxed) {
             all.slow.fetch_sub(1, Ordering::Relaxed);
-            self.0.under_way.lock().take();
+            self.0.in_progress.lock().take();
+            all.changed.notify_waiters();
         }
     }
 }
@@ -127,14 +127,20 @@ impl Running {
                     partition: Partition(0),
                 };
                 let home = self.regions.lock().first().copied().unwrap_or(any);
-                *self.under_way.lock() = Some(progress.begin(home));
+                *self.in_progress.lock() = Some(progress.begin(home));
             }
         }
     }
 
     fn is_busy(&self) -> bool {
-        let threshold = self.all.threshold_ms.load(Ordering::Relaxed);
-        threshold > 0 && self.duration() >= Duration::from_millis(threshold)
+        self.until_busy().is_zero()
+    }
+
+    fn until_busy(&self) -> Duration {
+        match self.all.threshold_ms.load(Ordering::Relaxed) {
+            0 => Duration::MAX,
+            ms => Duration::from_millis(ms).saturating_sub(self.duration()),
+        }
     }
 
     /// What others are told while it runs.
@@ -151,7 +157,7 @@ impl Running {
 impl Overseer for Running {
     fn must_end(&self) -> Option<&'static str> {
         let ran = self.duration();
-        if ran >= SOON {
+        if ran >= SLOW_SCRIPT {
             self.go_slow(ran.as_millis() as u64);
         }
         let timeout = self.all.timeout_ms.load(Ordering::Relaxed);
@@ -167,6 +173,7 @@ impl Runnings {
     /// Others are told that a script is busy once it has run for so long; never for 0.
     pub fn set_threshold(&self, ms: u64) {
         self.0.threshold_ms.store(ms, Ordering::Relaxed);
+        self.0.changed.notify_waiters();
     }
 
     /// Scripts are ended once they have run for so long; never for 0.
@@ -202,7 +209,7 @@ impl Runnings {
             killed: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             aside: AtomicU64::new(0),
-            under_way: Mutex::default(),
+            in_progress: Mutex::default(),
             all: self.0.clone(),
             env: env.clone(),
         });
@@ -249,13 +256,26 @@ impl Runnings {
 
     /// Waits until no slow script holds a region; what the client is told if that takes too long.
     pub async fn wait_for(&self, region: Region) -> Result<(), CommandError> {
-        while let Some(holding) = self.holding(region) {
-            if holding.is_busy() {
-                return Err(Fault::Busy(holding.busy()).into());
-            }
-            sleep(LOOK).await;
+        loop {
+            let changed = self.0.changed.notified();
+            let left = match self.holding(region) {
+                None => return Ok(()),
+                Some(it) if it.is_busy() => return Err(Fault::Busy(it.busy()).into()),
+                Some(it) => it.until_busy(),
+            };
+            let _ = timeout(left, changed).await;
         }
-        Ok(())
+    }
+
+    /// Waits without a limit until no slow script holds a region.
+    pub async fn until_released(&self, region: Region) {
+        loop {
+            let changed = self.0.changed.notified();
+            if self.holding(region).is_none() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// The function that has run longest.

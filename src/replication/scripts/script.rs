@@ -13,36 +13,30 @@ use std::convert::identity;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
-use tokio::time::timeout;
 
 use super::read_keys::ReadKeys;
 use super::running::Runnings;
 use crate::base::id::Db;
 use crate::base::num::parse_i64;
-use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
-use crate::commands::node::pubsub::News;
+use crate::commands::core::spec::{ClusterCall, Group, Handler, KeySearch, Keys, Spec};
 use crate::commands::script_host::single_partition::{self, Around, What};
-use crate::commands::script_host::verify::Caller;
 use crate::commands::scripting::{AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Notice, Script};
-use crate::commands::{Answer, Call, CommandError, Session};
+use crate::commands::{Answer, Call, CommandError};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
 use crate::peer::Request;
-use crate::replication::pubsub::monitors::ScriptLines;
 use crate::replication::{Coordinator, Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
 /// Where the arguments of `.EVAL` say how many keys there are.
-const COUNT_AT: usize = 6;
+pub(in crate::replication) const COUNT_AT: usize = 6;
 
 /// Commands that only nodes send: no client can name them.
 pub(in crate::replication) static INTERNAL: [Spec; 1] = [Spec::new(
@@ -85,7 +79,7 @@ pub(super) const OWN_QUORUM: Quorum = Quorum {
 pub struct Scripts {
     known: Mutex<Cache<Bytes, Arc<Program>, BySize>>,
     /// Those that run.
-    pub running: Runnings,
+    running: Runnings,
 }
 
 /// A script, or a function, as it is to be run.
@@ -155,6 +149,10 @@ impl Scripts {
     pub fn clear(&self) {
         self.known.lock().clear();
     }
+
+    pub fn running(&self) -> &Runnings {
+        &self.running
+    }
 }
 
 /// An overseer that never stops a script.
@@ -215,9 +213,9 @@ pub fn list_reads(task: &mut Task) {
     }
 }
 
-/// Where the script's code begins, and its [`Session::caller`] if that lacks some right. Both are one argument so that a
+/// Where the script's code begins, and its [`caller`](crate::commands::core::session::Session::caller) if that lacks some right. Both are one argument so that a
 /// program without users finds no number there, and runs nothing.
-fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
+pub(in crate::replication) fn code_and_caller<'a>(call: &Call<'a>) -> (&'a [u8], Option<&'a [u8]>) {
     let mut parts = call.arg(3).splitn(2, |byte| *byte == b' ');
     (parts.next().unwrap_or_default(), parts.next())
 }
@@ -312,86 +310,28 @@ pub(in crate::replication) fn perform(call: &Call, draft: &mut Draft, around: Ar
     Ok(read.attach_to(reply))
 }
 
-impl Coordinator {
-    /// Runs a script over a draft as this node's.
-    pub(in crate::replication) fn run_held(
-        &self,
-        call: &Call,
-        draft: &mut Draft,
-        note: &mut dyn FnMut(&Call, &Draft),
-        news: &mut Vec<News>,
-        monitored: &mut ScriptLines,
-    ) -> Answer {
-        let mut publish = |message: News| {
-            let count = self
-                .audience
-                .get()
-                .map_or(0, |audience| audience.count(&message))
-                .saturating_add(self.receivers_elsewhere(&message));
-            news.push(message);
-            count
-        };
-        let is_function = call.arg(2).len() > 1;
-        let run = self.scripts.running.begin(
-            &self.env,
-            name_of(call),
-            call.args.get(COUNT_AT..).unwrap_or_default(),
-            is_function,
-        );
-        run.0.note_regions(draft.regions());
-        let mut ran = |call: &Call, draft: &Draft| {
-            run.0.note_regions(draft.regions());
-            if let Some(audience) = self.audience.get()
-                && let Some(line) = audience.line_of_script(draft.db(), call)
-            {
-                monitored.push(line);
-            }
-            if draft.covers_all() {
-                self.note_use(draft.db(), call, draft.now());
-            }
-        };
-        let mut note = |call: &Call, draft: &Draft| {
-            if call.spec.flags.has(Flags::WRITE) {
-                run.0.note_write();
-            }
-            note(call, draft);
-        };
-        let around = Around {
-            caller: None,
-            is_full: self.credit.is_full(),
-            overseer: run.0.clone(),
-            ran: &mut ran,
-            note: &mut note,
-            publish: &mut publish,
-        };
-        if let Some(caller) = code_and_caller(call).1
-            && let Some(access) = self.access()
-            && let Some((session, command)) = Session::of_caller(caller, access.all_users())
-        {
-            let deny = |denial: &Denial| access.deny(&session, &command, denial, CallSite::Script);
-            return perform(
-                call,
-                draft,
-                Around {
-                    caller: Some(Caller {
-                        session: &session,
-                        deny: &deny,
-                    }),
-                    ..around
-                },
-            );
-        }
-        perform(call, draft, around)
-    }
+/// Finds, stores, removes and kills scripts on all nodes.
+#[derive(Clone, Copy)]
+pub struct ScriptCatalog<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    scripts: &'a Scripts,
+}
 
+impl Coordinator {
+    pub fn script_catalog(self: &Arc<Self>) -> ScriptCatalog<'_> {
+        ScriptCatalog {
+            coordinator: self,
+            scripts: &self.scripts,
+        }
+    }
+}
+
+impl ScriptCatalog<'_> {
     /// The script that a client calls, if this node knows it; with an EVAL the script itself comes.
     ///
     /// # Errors
     /// What is wrong with its first line; none at all if others must be asked for it.
-    pub fn known_script(
-        self: &Arc<Self>,
-        script: &Script,
-    ) -> Result<ResolvedScript, Option<Reply>> {
+    pub fn known_script(self, script: &Script) -> Result<ResolvedScript, Option<Reply>> {
         match script {
             Script::Sha(sha) => self.scripts.get(sha).map(ResolvedScript::from).ok_or(None),
             Script::Text(text) => {
@@ -402,21 +342,27 @@ impl Coordinator {
                     .into())
             }
             Script::Function(name) => {
-                let found = self.libraries.find(name).ok_or(None)?;
-                self.libraries.refresh(self);
+                let found = self.coordinator.libraries.find(name).ok_or(None)?;
+                self.coordinator.libraries.refresh(self.coordinator);
                 Ok(found)
             }
         }
     }
 
     /// Finds the script that a client calls, asking other nodes if this one does not know it.
-    pub async fn find_script(self: &Arc<Self>, script: &Script) -> Result<ResolvedScript, Reply> {
+    pub async fn find_script(self, script: &Script) -> Result<ResolvedScript, Reply> {
         match self.known_script(script) {
             Err(None) => {}
             known => return known.map_err(|refused| refused.unwrap_or(Reply::Nil)),
         }
         let sha = match script {
-            Script::Function(name) => return self.libraries.find_function(self, name).await,
+            Script::Function(name) => {
+                return self
+                    .coordinator
+                    .libraries
+                    .find_function(self.coordinator, name)
+                    .await;
+            }
             Script::Sha(sha) | Script::Text(sha) => sha,
         };
         match self.text_of(sha).await {
@@ -429,7 +375,7 @@ impl Coordinator {
     }
 
     /// The text of a script that was loaded, or that some node has met.
-    async fn text_of(self: &Arc<Self>, sha: &Bytes) -> Reply {
+    async fn text_of(self, sha: &Bytes) -> Reply {
         match self.own(&[b"GET", sha]).await.reply {
             Reply::Bulk(text) => Reply::Bulk(text),
             nothing => {
@@ -444,20 +390,21 @@ impl Coordinator {
     }
 
     /// Runs a command on the cluster's own database.
-    pub(in crate::replication) async fn own(self: &Arc<Self>, args: &[&[u8]]) -> Finished {
+    pub(in crate::replication) async fn own(self, args: &[&[u8]]) -> Finished {
         let args = arguments(args.iter().map(|arg| Bytes::copy_from_slice(arg)));
         let spec = match crate::commands::resolve(&args) {
             Ok(spec) => spec,
             Err(error) => return error.into(),
         };
-        Box::pin(self.run(Task::new(spec, args, Db::OWN, OWN_QUORUM))).await
+        Box::pin(
+            self.coordinator
+                .run(Task::new(spec, args, Db::OWN, OWN_QUORUM)),
+        )
+        .await
     }
 
     /// Answers what is asked about scripts.
-    pub(in crate::replication) async fn about_scripts(
-        self: &Arc<Self>,
-        asked: AboutScripts,
-    ) -> Finished {
+    pub(in crate::replication) async fn about_scripts(self, asked: AboutScripts) -> Finished {
         match asked {
             AboutScripts::Load(text) => self.load_script(text).await,
             AboutScripts::Exist(shas) => {
@@ -479,11 +426,16 @@ impl Coordinator {
             },
             AboutScripts::Flush => self.flush_scripts().await,
             AboutScripts::Kill { function } => self.end_script(function).await,
-            AboutScripts::Functions(asked) => self.libraries.about_functions(self, asked).await,
+            AboutScripts::Functions(asked) => {
+                self.coordinator
+                    .libraries
+                    .about_functions(self.coordinator, asked)
+                    .await
+            }
         }
     }
 
-    async fn load_script(self: &Arc<Self>, text: Bytes) -> Finished {
+    async fn load_script(self, text: Bytes) -> Finished {
         let program = match Program::new(text) {
             Ok(program) => program.owned(),
             Err(why) => return Reply::error(why).into(),
@@ -503,9 +455,14 @@ impl Coordinator {
         Reply::Bulk(self.scripts.keep(program).sha.clone()).into()
     }
 
-    async fn flush_scripts(self: &Arc<Self>) -> Finished {
+    async fn flush_scripts(self) -> Finished {
         let task = Task::new(&INTERNAL[0], arguments([]), Db::OWN, Quorum::default());
-        let listed = Box::pin(self.sweep(ClusterCall::Keys("*".into()), task, None.into())).await;
+        let listed = Box::pin(self.coordinator.sweep(
+            ClusterCall::Keys("*".into()),
+            task,
+            None.into(),
+        ))
+        .await;
         let Reply::Array(names) = listed.reply else {
             return listed;
         };
@@ -525,49 +482,42 @@ impl Coordinator {
     }
 
     /// Has all nodes forget what they keep of scripts, or look at functions anew.
-    pub(super) async fn forget_scripts(self: &Arc<Self>, scripts: bool) {
+    pub(super) async fn forget_scripts(self, scripts: bool) {
         let notice = if scripts {
             Notice::ForgetScripts
         } else {
             Notice::ReadFunctions
         };
-        self.heed(&notice);
+        self.handle_notice(&notice);
         self.notice(notice).await;
     }
 
     /// Does what another node asks about scripts.
-    pub fn heed(&self, notice: &Notice) -> Finished {
+    pub fn handle_notice(self, notice: &Notice) -> Finished {
         match notice {
             Notice::Find(sha) => {
                 let text = self.scripts.get(sha).map(|program| program.text.clone());
                 return Reply::bulk_or_nil(text).into();
             }
             Notice::ForgetScripts => self.scripts.clear(),
-            Notice::ReadFunctions => self.libraries.expire(),
-            Notice::End { function } => return self.scripts.running.kill(*function).into(),
+            Notice::ReadFunctions => self.coordinator.libraries.expire(),
+            Notice::End { function } => {
+                return self.scripts.running().kill(*function).into();
+            }
         }
         Reply::ok().into()
     }
 
     /// Tells all nodes that are live; what they answer.
-    async fn notice(self: &Arc<Self>, notice: Notice) -> Vec<Finished> {
-        let view = self.view.load_full();
-        let others = view
-            .nodes
-            .keys()
-            .filter(|node| **node != view.me && view.is_live(**node));
-        let request = Request::Scripts(notice);
-        let calls = others.map(|node| timeout(self.timeout, self.env.call(*node, &request)));
-        let answers = join_all(calls)
-            .await
-            .into_iter()
-            .filter_map(|answer| Finished::received(answer.ok()?.ok()?, identity));
-        answers.collect()
+    async fn notice(self, notice: Notice) -> Vec<Finished> {
+        let answers = self.coordinator.ask_all(&Request::Scripts(notice)).await;
+        let finished = |answer| Finished::received(answer, identity);
+        answers.into_iter().filter_map(finished).collect()
     }
 
     /// Ends the script that keeps others waiting, on whichever node it runs.
-    async fn end_script(self: &Arc<Self>, function: bool) -> Finished {
-        let here = self.heed(&Notice::End { function });
+    async fn end_script(self, function: bool) -> Finished {
+        let here = self.handle_notice(&Notice::End { function });
         if !is_idle(&here) {
             return here;
         }

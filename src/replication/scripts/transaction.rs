@@ -295,7 +295,7 @@ impl Coordinator {
         quorum: Quorum,
         keys: &[Bytes],
     ) -> Result<Vec<WatchedKey>, Finished> {
-        let looks = keys.iter().map(|key| async move {
+        let reads = keys.iter().map(|key| async move {
             let args = arguments([Bytes::from_static(b".SEEN"), key.clone()]);
             let quorum = Quorum {
                 report: false,
@@ -314,7 +314,7 @@ impl Coordinator {
                 )),
             }
         });
-        try_join_all(looks).await
+        try_join_all(reads).await
     }
 
     /// Whether watched keys are still what they were.

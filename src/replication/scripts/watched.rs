@@ -15,7 +15,7 @@ use quick_cache::unsync::Cache;
 use crate::commands::events::{has_changed_nothing, may_change_nothing};
 use crate::commands::{Answer, Call};
 use crate::model::{Became, Draft, RowKey, View};
-use crate::replication::Coordinator;
+use crate::replica::Replica;
 use crate::resp::Reply;
 
 /// Keys that are remembered.
@@ -54,30 +54,26 @@ impl Watched {
             digest_offset.insert(head, 0);
         }
     }
-}
-
-impl Coordinator {
     /// `.SEEN key`: the WATCH fingerprint of a key that this node coordinates.
-    pub(in crate::replication) fn see(&self, call: &Call, view: &mut View) -> Answer {
+    pub fn see(&self, call: &Call, view: &mut View) -> Answer {
         let key = call.arg(1);
         let now = view.now();
         let head = RowKey::head(view.db(), key);
         let cell = view.cell(key)?;
-        self.watched.begin(head.clone(), now);
+        self.begin(head.clone(), now);
         Ok(Reply::Bulk(super::transaction::fingerprint(
             &cell,
             now,
-            self.watched.digest_offset(&head),
+            self.digest_offset(&head),
         )))
     }
 
-    /// Whether [`Coordinator::note_nothing`] is to be told what a command does: it may change nothing of a key that is watched.
-    pub(in crate::replication) fn may_note_nothing(&self, call: &Call, draft: &Draft) -> bool {
-        draft.now() < self.watched.until_ms.load(Ordering::Relaxed)
+    /// Whether [`Watched::note_no_op`] is to be told what a command does: it may change nothing of a key that is watched.
+    pub fn may_be_no_op(&self, call: &Call, draft: &Draft) -> bool {
+        draft.now() < self.until_ms.load(Ordering::Relaxed)
             && may_change_nothing(call.spec)
             && call.keys().any(|key| {
-                self.watched
-                    .digest_offset
+                self.digest_offset
                     .lock()
                     .peek(&RowKey::head(draft.db(), key))
                     .is_some()
@@ -86,15 +82,16 @@ impl Coordinator {
 
     /// Notes of which watched keys a command has written rows, since the draft was saved, and changed nothing.
     /// The offsets go into `noted` too, so that they can be taken back.
-    pub(in crate::replication) fn note_nothing(
+    pub fn note_no_op(
         &self,
+        replica: &Replica,
         call: &Call,
         draft: &Draft,
         noted: &mut Vec<(Bytes, u128)>,
     ) {
         let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
         for became in draft.changed_since().into_iter().filter(is_unchanged) {
-            let hash = |row, cell| self.replica.row_hash(row, cell);
+            let hash = |row, cell| replica.row_hash(row, cell);
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)
             });
@@ -104,8 +101,8 @@ impl Coordinator {
     }
 
     /// Adds to the offset of a watched key's digest, or takes that back.
-    pub(in crate::replication) fn toggle_offset(&self, head: &Bytes, by: u128) {
-        if let Some(mut digest_offset) = self.watched.digest_offset.lock().get_mut(head) {
+    pub fn toggle_offset(&self, head: &Bytes, by: u128) {
+        if let Some(mut digest_offset) = self.digest_offset.lock().get_mut(head) {
             *digest_offset ^= by;
         }
     }

@@ -5,11 +5,11 @@ use std::future::ready;
 use std::sync::Arc;
 
 use futures_util::future::FutureExt;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 pub use super::calls::deltas_of;
 use super::calls::{self, Pending};
-use super::{PAUSE, participant, resend, sloppy, takeover, verdict};
+use super::{participant, resend, sloppy, takeover, verdict};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::wire::Wire;
 use crate::commands::core::caching::WriterId;
@@ -109,7 +109,7 @@ fn answer_whole(coordinator: &Arc<Coordinator>, from: NodeId, request: StepReque
         StepRequest::Delivered { id } => now(done_if(
             !id.is_fenced() && replica.intents().remove(&id).is_ok(),
         )),
-        StepRequest::IsActor { actor } => now(done_if(coordinator.is_actor(actor))),
+        StepRequest::IsActor { actor } => now(done_if(coordinator.copy_counter().is_actor(actor))),
         StepRequest::IsRunning { step } => now(done_if(coordinator.steps.running.has(step))),
         StepRequest::Relay { to, request } => Box::pin(async move {
             relay(&this, (from, to), request)
@@ -173,11 +173,7 @@ async fn gather(
         takeover::await_region(coordinator, region).await;
         digests.push((region, replica.digest(region)));
     }
-    replica
-        .committer()
-        .wait(replica.committer().last())
-        .await
-        .ok()?;
+    coordinator.await_stored().await.ok()?;
     Some(StepResponse::Gathered {
         gathered: Gathered {
             votes,
@@ -217,7 +213,7 @@ pub(super) async fn apply(
 ) -> Result<(), Fault> {
     let now = coordinator.env.now_ms();
     let rows: usize = deltas.iter().map(|delta| delta.rows.len()).sum();
-    let _under_way = deltas
+    let _in_progress = deltas
         .first()
         .filter(|_| rows >= MANY_ARGUMENTS)
         .map(|delta| coordinator.begin_large(delta.region));
@@ -225,9 +221,11 @@ pub(super) async fn apply(
         .chunks(16)
         .for_each(|some| coordinator.replica.look_at_deltas(some.iter()));
     for delta in deltas {
-        while coordinator.scripts.running.holding(delta.region).is_some() {
-            sleep(PAUSE).await;
-        }
+        coordinator
+            .scripts
+            .running()
+            .until_released(delta.region)
+            .await;
         coordinator.await_keys(delta.region, || delta.keys()).await;
         let _writer = writer.map(Attribution::to);
         coordinator.replica.apply(delta, now, false)?;

@@ -22,6 +22,7 @@ use super::runner::{Ended, LockDeadline, Runner};
 use super::{resend, round};
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region, Term};
+use crate::base::timeouts::replication::REMOTE_READS;
 use crate::causality::{Dot, Moment};
 use crate::commands::Answer;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
@@ -41,9 +42,6 @@ use crate::replication::{Coordinator, Finished, Started, Task};
 
 /// A step takes about this many times the bytes of its rows: for its draft, its deltas and its intents.
 const MEMORY_FACTOR: usize = 8;
-
-/// For how many peer timeouts a step may go on reading. A script that draws new keys in each evaluation would never end.
-const READING_TIMEOUTS: u32 = 120;
 
 /// How often the busiest scripts have run across coordinators, at least (the Misra-Gries summary).
 #[derive(Default)]
@@ -209,7 +207,7 @@ impl Run<'_> {
             .collect();
         self.read(named, self.plan.waits).await?;
         // A client that is told UNKNOWN from now on cannot read past the step.
-        coordinator.check_time(self.task)?;
+        coordinator.evaluator.check_time(self.task)?;
         trace::note(Step::Locked);
         let term = self
             .runner
@@ -229,7 +227,7 @@ impl Run<'_> {
 
         let moment = coordinator.replica.moment(coordinator.env.now_ms());
         let (mut reserved, locked) = (BTreeMap::new(), Instant::now());
-        while locked.elapsed() < coordinator.timeout * READING_TIMEOUTS {
+        while locked.elapsed() < REMOTE_READS.of(coordinator.timeout) {
             if coordinator.progress.is_worth_a_sign(locked.elapsed()) {
                 coordinator.progress.advance(self.home);
             }
@@ -241,7 +239,7 @@ impl Run<'_> {
                 self.read(missing, false).await?;
                 // Only a new lock needs a new reservation. Dots are part of some row keys, so new ones may miss again.
                 if self.plan.heads.len() > keys {
-                    coordinator.check_time(self.task)?;
+                    coordinator.evaluator.check_time(self.task)?;
                     reserved.clear();
                 }
                 continue;
@@ -249,7 +247,9 @@ impl Run<'_> {
             trace::note(Step::Evaluated);
             if evaluated.changes.is_empty() {
                 self.runner.confirm().await?;
-                coordinator.tell_of(std::mem::take(&mut self.noted));
+                coordinator
+                    .publisher
+                    .publish_noted(std::mem::take(&mut self.noted));
                 return Ok(round::finished_with(self.task, evaluated.answer));
             }
             // A read has to delete the expired keys that it has met.
@@ -302,19 +302,17 @@ impl Run<'_> {
         let (shared, quorum, mut actions) =
             (self.plan.mode == Mode::Shared, self.task.quorum, Vec::new());
         for (node, queries) in by_node {
-            if self.runner.enlist(node) {
-                actions.push((
-                    node,
-                    Action::Lock {
-                        waits,
-                        shared,
-                        quorum,
-                        queries,
-                    },
-                ));
+            let action = if self.runner.enlist(node) {
+                Action::Lock {
+                    waits,
+                    shared,
+                    quorum,
+                    queries,
+                }
             } else {
-                actions.push((node, Action::Read { queries }));
-            }
+                Action::Read { queries }
+            };
+            actions.push((node, action));
         }
         if waits {
             self.runner
@@ -361,9 +359,9 @@ impl Run<'_> {
 
     /// Runs the task over the rows that have arrived; `None` if it needs more.
     fn evaluate(&mut self, moment: Moment) -> Result<Option<Evaluated>, Fault> {
-        let (coordinator, task, _under_way) = (self.coordinator, self.task, self.note_if_long());
+        let (coordinator, task, _in_progress) = (self.coordinator, self.task, self.note_if_long());
         let options = task.step_options();
-        coordinator.discard(&mut self.noted);
+        coordinator.evaluator.discard(&mut self.noted);
         self.runner.rows.rewind(self.runner.number, task.args.len());
         let (context, offsets) = (
             self.runner.rows.enter(
@@ -385,9 +383,11 @@ impl Run<'_> {
         let offset_of = |head: &Bytes| offsets.get(head).copied().unwrap_or(0);
         let performed = round::perform(coordinator, task, &mut draft, &mut self.noted, &offset_of)
             .and_then(|answer| {
-                coordinator.reap_met(&mut draft, &mut self.noted, |region| {
-                    reapable.contains(&region)
-                })?;
+                coordinator
+                    .publisher
+                    .reap_met(&mut draft, &mut self.noted, |region| {
+                        reapable.contains(&region)
+                    })?;
                 Ok(answer)
             });
         let heads = draft.changed_collections().cloned().collect();
@@ -398,7 +398,7 @@ impl Run<'_> {
             BTreeMap::new()
         };
         if performed.is_err() {
-            coordinator.discard(&mut self.noted);
+            coordinator.evaluator.discard(&mut self.noted);
         }
         if !self.runner.rows.missing.is_empty() {
             return Ok(None);
@@ -444,7 +444,7 @@ impl Run<'_> {
             heads,
         }: Evaluated,
     ) -> Result<Finished, Ended> {
-        let (coordinator, task, under_way) = (self.coordinator, self.task, self.note_if_long());
+        let (coordinator, task, in_progress) = (self.coordinator, self.task, self.note_if_long());
         let (mut deltas, mut replies) = (Vec::new(), BytesMut::new());
         for (region, (changed, counter)) in changes {
             let (term, dots) = self
@@ -467,10 +467,12 @@ impl Run<'_> {
         let mut packed = self
             .runner
             .pack(deltas, Some((self.home, replies.freeze())))?;
-        drop(under_way);
+        drop(in_progress);
 
         self.runner.prepare(&mut packed).await?;
-        coordinator.tell_of(std::mem::take(&mut self.noted));
+        coordinator
+            .publisher
+            .publish_noted(std::mem::take(&mut self.noted));
         let fed = coordinator.waiters.fed_heads(task, heads);
         self.runner
             .commit(&packed, &fed, task.spec.waits.is_some())
@@ -485,6 +487,6 @@ impl Run<'_> {
 
 impl Drop for Run<'_> {
     fn drop(&mut self) {
-        self.coordinator.discard(&mut self.noted);
+        self.coordinator.evaluator.discard(&mut self.noted);
     }
 }

@@ -15,9 +15,10 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::calls::{self, call};
-use super::{TIMEOUTS, acceptor, forget, verdict};
+use super::{acceptor, forget, verdict};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER};
 use crate::cluster::ClusterView;
 use crate::commands::core::caching::WriterId;
 use crate::commands::core::session::Quorum;
@@ -100,7 +101,7 @@ pub(super) fn pack(
     let is_large = deltas
         .iter()
         .any(|(_, delta)| coordinator.transfers.is_large(delta));
-    let _under_way = deltas
+    let _in_progress = deltas
         .first()
         .filter(|_| is_large)
         .map(|(part, _)| coordinator.begin_large(part.region));
@@ -192,7 +193,7 @@ impl Ballot {
             return Err(failure);
         }
         self.is_undecided = true;
-        let deadline = Instant::now() + coordinator.timeout;
+        let deadline = coordinator.call_deadline();
         for proposal in &mut self.proposals {
             if !proposal
                 .collect(&coordinator, deadline, Proposal::is_chosen)
@@ -225,7 +226,7 @@ impl Ballot {
         verdict::await_outcome(
             &self.coordinator,
             &parts,
-            Instant::now() + self.coordinator.timeout * (TIMEOUTS - 1),
+            Instant::now() + OUTCOME.of(self.coordinator.timeout),
         )
         .await
     }
@@ -336,7 +337,7 @@ impl Proposal {
                 .map(move |answer| (me, answer))
                 .boxed(),
         );
-        trace::note(Step::Tells(asked.len()));
+        trace::note(Step::Replicates(asked.len()));
         Ok(Proposal {
             intent,
             deltas,
@@ -445,7 +446,7 @@ impl Proposal {
         if self
             .collect(
                 coordinator,
-                Instant::now() + coordinator.timeout / 2,
+                Instant::now() + STAND_IN_AFTER.of(coordinator.timeout),
                 is_met,
             )
             .await
@@ -455,7 +456,7 @@ impl Proposal {
         let copies = join_all(
             self.deltas
                 .iter()
-                .map(|delta| coordinator.copy_to_quorum(delta.clone(), need)),
+                .map(|delta| coordinator.replicator.copy_to_quorum(delta.clone(), need)),
         )
         .await;
         copies
@@ -504,10 +505,8 @@ impl Proposal {
         }
         let coordinator = coordinator.clone();
         coordinator.env.clone().spawn(Box::pin(async move {
-            self.collect(&coordinator, Instant::now() + coordinator.timeout, |_| {
-                false
-            })
-            .await;
+            self.collect(&coordinator, coordinator.call_deadline(), |_| false)
+                .await;
             if self.intent.is_large() {
                 self.announce(&coordinator, true);
             }

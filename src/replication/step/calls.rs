@@ -7,8 +7,9 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, FutureExt};
 use tokio::time::{Instant, sleep};
 
-use super::{PAUSE, acceptor, is_overdue};
+use super::{acceptor, is_overdue};
 use crate::base::id::NodeId;
+use crate::base::timeouts::replication::{LIVENESS_CHECK, STEP_POLL};
 use crate::base::wire::Wire;
 use crate::cluster::STEPS;
 use crate::env::blocking;
@@ -67,7 +68,7 @@ pub async fn ask(
         tokio::select! {
             biased;
             response = &mut answer => return response,
-            () = sleep((PAUSE * 2).min(coordinator.timeout / 8)) => {}
+            () = sleep((STEP_POLL * 2).min(LIVENESS_CHECK.of(coordinator.timeout))) => {}
         }
         if is_overdue(coordinator, deadline) || !coordinator.view.load().reaches(node) {
             return StepResponse::Declined;
@@ -135,7 +136,7 @@ pub async fn deltas_of(coordinator: &Coordinator, intent: &Intent) -> Result<Vec
     if !intent.is_large() {
         return intent.deltas();
     }
-    let (_under_way, intent) = (coordinator.progress.begin(intent.id.region), intent.clone());
+    let (_in_progress, intent) = (coordinator.progress.begin(intent.id.region), intent.clone());
     blocking(&*coordinator.env, move || intent.deltas())
         .await
         .unwrap_or(Err(Fault::Stopped))

@@ -31,6 +31,7 @@ use crate::metrics;
 use crate::model::intent::KeyId;
 use crate::replication::route::Onwards;
 use crate::replication::scripts::{script, transaction};
+use crate::replication::write::check_quorum;
 use crate::replication::{Coordinator, Finished, MAX_HOPS, Started, Task};
 use crate::ring::Token;
 
@@ -132,7 +133,7 @@ pub(super) fn no_majority(coordinator: &Coordinator, region: Region, task: &Task
         Handler::Read(_) => metrics::READ_QUORUM_FAILURES.increment(),
         _ => metrics::WRITE_QUORUM_FAILURES.increment(),
     }
-    match coordinator.has_replica_slots(&view, &view.replica_slots(region), region, need) {
+    match check_quorum(&view, region, need) {
         Err(why) => Finished::not_done(why),
         Ok(()) => Finished::not_done(NO_TAKEOVER),
     }
@@ -180,7 +181,7 @@ pub fn start(
         let has_one_key =
             task.spec.keys.single(&task.args).is_some() || task.call().keys().count() == 1;
         if has_one_key && !coordinator.steps.locks.is_busy(|| key_ids(&task)) {
-            if let Some(finished) = coordinator.read_if_leased(view, region, &task, read) {
+            if let Some(finished) = coordinator.reader.read_if_leased(view, region, &task, read) {
                 return Started::Done(finished);
             }
             // While leases are on their way, a round has the term confirmed once for all its reads.
@@ -228,8 +229,7 @@ fn start_locked(
             let owners = view.ring.owner_count(region);
             let need = coordinator.quorums.write(&task, owners);
             if need.exceeds_majority(owners)
-                && let Err(why) =
-                    coordinator.has_replica_slots(view, &view.replica_slots(region), region, need)
+                && let Err(why) = check_quorum(view, region, need)
             {
                 if view.has_majority(region) && coordinator.is_view_fresh() {
                     return reroute(coordinator, task, Instant::now(), None);
@@ -273,7 +273,9 @@ fn read_confirmed(
             {
                 start_locked(&coordinator, &coordinator.view.load(), region, task)
             }
-            (true, false) if !task.quorum.report && coordinator.has_to_reap(region, &task) => {
+            (true, false)
+                if !task.quorum.report && coordinator.reaper().has_to_reap(region, &task) =>
+            {
                 start_locked(&coordinator, &coordinator.view.load(), region, task)
             }
             (true, _) => return finished,

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::TIMEOUTS;
 use super::entry::{LOCKED, NO_TAKEOVER};
 use super::runner::{Ended, LockDeadline, Runner};
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts::replication::{LOCK_ALL, STALLED_OWNERS};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
@@ -23,9 +23,7 @@ pub async fn clear(
     coordinator: &Arc<Coordinator>,
     regions: &mut Vec<Region>,
 ) -> Result<Vec<(Region, Dot)>, Box<Finished>> {
-    // It may need a takeover in every database.
-    let mut deadline =
-        LockDeadline::new(Instant::now() + coordinator.timeout * TIMEOUTS * 3, false);
+    let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(coordinator.timeout), false);
     // Owners that stall under load are taken for dead. If that interrupts the first attempt, they get time to come back.
     let mut patient_until = None;
     loop {
@@ -47,7 +45,7 @@ pub async fn clear(
             Err(Ended::Contended) => LOCKED,
             Err(Ended::Aborted) => NO_TAKEOVER,
         };
-        patient_until.get_or_insert(Instant::now() + coordinator.timeout * 2);
+        patient_until.get_or_insert(Instant::now() + STALLED_OWNERS.of(coordinator.timeout));
         if !deadline.allows_retry(coordinator) {
             return Err(Box::new(Finished::not_done(why)));
         }

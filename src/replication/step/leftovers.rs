@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use tokio::time::{Instant, sleep};
 
 use super::entry::{self, LOCKED};
+use super::is_overdue;
 use super::locks::KeyIds;
-use super::{PAUSE, is_overdue};
 use crate::base::id::{Db, Region};
+use crate::base::timeouts::replication::STEP_POLL;
 use crate::cluster::ClusterView;
 use crate::model::intent::Intent;
 use crate::replication::scripts::{script, transaction};
@@ -50,7 +51,7 @@ pub fn wait(
             if is_overdue(&coordinator, deadline) {
                 return entry::timed_out(&task, LOCKED);
             }
-            sleep(PAUSE).await;
+            sleep(STEP_POLL).await;
         }
         coordinator.finish(start(&coordinator, task)).await
     }))

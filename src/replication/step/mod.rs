@@ -51,16 +51,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::time::{Duration, Instant};
 
 use super::{Coordinator, CoordinatorCore, Task};
+use crate::base::timeouts::replication::{REPLIES_KEPT, REPLY_MARGIN, STEP};
 use crate::cluster::ClusterView;
 use crate::model::Fault;
 use crate::model::intent::Intent;
 use crate::peer::StepOptions;
-
-/// For how many peer timeouts a command waits for locks, a takeover or its outcome.
-pub(super) const TIMEOUTS: u32 = 5;
-
-/// The pause before a node asks again for something that is not decided yet.
-const PAUSE: Duration = Duration::from_millis(20);
 
 /// The state of a node's steps.
 pub struct StepTables {
@@ -84,7 +79,7 @@ impl StepTables {
             locks: locks::Locks::new(core.replica.partitions()),
             fences: takeover::Fences::new(core),
             ballots: Default::default(),
-            replies: resend::RecentReplies::new(core.timeout * TIMEOUTS * 2),
+            replies: resend::RecentReplies::new(REPLIES_KEPT.of(core.timeout)),
             participants: Default::default(),
             running: Default::default(),
             last_number: core.env.random().into(),
@@ -179,14 +174,14 @@ impl Task {
     /// When it stops waiting, if it began to wait at `began`. A forwarded command does so while its sender still listens.
     fn deadline(&self, core: &CoordinatorCore, began: Instant) -> Instant {
         let own = self.step.as_ref().and_then(|it| it.deadline);
-        let own = own.unwrap_or(began + core.timeout * TIMEOUTS);
+        let own = own.unwrap_or(began + STEP.of(core.timeout));
         self.until_ms.map_or(own, |until_ms| {
             let left = Duration::from_millis(until_ms.saturating_sub(core.env.uptime_ms()));
             own.min(
                 Instant::now()
                     + left
-                        .min(core.timeout * TIMEOUTS)
-                        .saturating_sub(core.timeout / 2),
+                        .min(STEP.of(core.timeout))
+                        .saturating_sub(REPLY_MARGIN.of(core.timeout)),
             )
         })
     }

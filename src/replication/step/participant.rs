@@ -17,8 +17,10 @@ use super::ballot::{self, Ballot, Failure};
 use super::calls::{Pending, ask};
 use super::locks::{Guard, KeyIds, Mode};
 use super::takeover::{self, Unfenced};
-use super::{entry, remote_rows, sloppy, verdict};
+use super::verdict::OutOfReach;
+use super::{entry, remote_rows, sloppy};
 use crate::base::id::{Db, NodeId, Region, Term};
+use crate::base::timeouts::replication::LIVENESS_CHECK;
 use crate::causality::{Dot, KeySummary};
 use crate::commands::CommandError;
 use crate::commands::core::session::Quorum;
@@ -33,11 +35,11 @@ use crate::replication::{Coordinator, Finished};
 /// A runner, and its number for a step.
 type StepId = (NodeId, u64);
 
-type Order = (Action, oneshot::Sender<StepResponse>);
+type ActionRequest = (Action, oneshot::Sender<StepResponse>);
 
 /// The steps in which this node takes part.
 #[derive(Default)]
-pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<Order>>>);
+pub(super) struct Participants(Mutex<BTreeMap<StepId, mpsc::UnboundedSender<ActionRequest>>>);
 
 struct Participant {
     coordinator: Arc<Coordinator>,
@@ -62,7 +64,7 @@ struct Participant {
 pub(super) fn act(coordinator: &Arc<Coordinator>, id: StepId, action: Action) -> Pending {
     let mut all = coordinator.steps.participants.0.lock();
     if matches!(action, Action::Lock { .. } | Action::TakeOver { .. }) && !all.contains_key(&id) {
-        let (sender, orders) = mpsc::unbounded_channel();
+        let (sender, requests) = mpsc::unbounded_channel();
         all.insert(id, sender);
         let participant = Participant {
             coordinator: coordinator.clone(),
@@ -76,10 +78,12 @@ pub(super) fn act(coordinator: &Arc<Coordinator>, id: StepId, action: Action) ->
             sloppy: Vec::new(),
             pinned: Vec::new(),
         };
-        coordinator.env.spawn(Box::pin(participant.run(id, orders)));
+        coordinator
+            .env
+            .spawn(Box::pin(participant.run(id, requests)));
     }
     let (answer, answered) = oneshot::channel();
-    match all.get(&id).map(|orders| orders.send((action, answer))) {
+    match all.get(&id).map(|requests| requests.send((action, answer))) {
         Some(Ok(())) => answered
             .map(|it| it.unwrap_or(StepResponse::Declined))
             .boxed(),
@@ -88,9 +92,9 @@ pub(super) fn act(coordinator: &Arc<Coordinator>, id: StepId, action: Action) ->
 }
 
 impl Participant {
-    async fn run(mut self, id: StepId, mut orders: mpsc::UnboundedReceiver<Order>) {
+    async fn run(mut self, id: StepId, mut requests: mpsc::UnboundedReceiver<ActionRequest>) {
         let coordinator = self.coordinator.clone();
-        while let Some((action, answer)) = next_order(&coordinator, id, &mut orders).await {
+        while let Some((action, answer)) = next_request(&coordinator, id, &mut requests).await {
             let is_last = matches!(
                 action,
                 Action::Commit { .. } | Action::Confirm | Action::Leave
@@ -170,7 +174,7 @@ impl Participant {
             .iter()
             .for_each(|region| _ = takeover::term_or_begin(coordinator, *region));
         for &region in regions {
-            coordinator.scripts.running.wait_for(region).await?;
+            coordinator.scripts.running().wait_for(region).await?;
             let term = match takeover::await_own_fence(coordinator, region, deadline).await {
                 Ok(term) => term,
                 Err(Unfenced::NoMajority)
@@ -208,11 +212,8 @@ impl Participant {
                 // The step may hold keys at other nodes, so it does not wait for an outcome that cannot be found.
                 Err(_)
                     if locks.turns() > turns && !self.has_doubts()
-                        || coordinator.progress.later(None).is_some()
-                            && !self
-                                .terms
-                                .keys()
-                                .any(|it| verdict::is_out_of_reach(coordinator, *it)) =>
+                        || OutOfReach::find(coordinator)
+                            .allows_extension(self.terms.keys().copied()) =>
                 {
                     return Some(StepResponse::Queued);
                 }
@@ -246,7 +247,7 @@ impl Participant {
         let has_all = self
             .enter(
                 &regions.into_iter().collect(),
-                Instant::now() + self.coordinator.timeout,
+                self.coordinator.call_deadline(),
             )
             .await?;
         // The takeover of one database may have replaced the term of another.
@@ -257,7 +258,7 @@ impl Participant {
     async fn lock_all(&mut self, regions: Vec<Region>) -> Result<StepResponse, CommandError> {
         let (mut regions, deadline) = (
             BTreeSet::from_iter(regions),
-            Instant::now() + self.coordinator.timeout,
+            self.coordinator.call_deadline(),
         );
         if !self.enter(&regions, deadline).await? {
             return Ok(StepResponse::Declined);
@@ -275,7 +276,7 @@ impl Participant {
     /// Locks the keys of queries and answers them.
     async fn read(&mut self, queries: &[Query], waits: bool) -> Result<StepResponse, CommandError> {
         let coordinator = self.coordinator.clone();
-        let (replica, deadline) = (&coordinator.replica, Instant::now() + coordinator.timeout);
+        let (replica, deadline) = (&coordinator.replica, coordinator.call_deadline());
         let Some(keys) = queries
             .iter()
             .map(|it| KeyId::of_row(it.row()))
@@ -293,14 +294,14 @@ impl Participant {
         if let Some(refusal) = self.lock(&keys, waits.then_some(deadline)).await {
             return Ok(refusal);
         }
-        let vetted = match self.hear(queries).await {
+        let vetted = match self.merge_sloppy(queries).await {
             Ok(vetted) => vetted,
             Err(_) if coordinator.is_view_fresh() => return Ok(StepResponse::Declined),
             Err(why) => return Ok(failed(Finished::not_done(why))),
         };
 
         let is_large = queries.len() >= crate::replication::MANY_ARGUMENTS;
-        let _under_way = regions
+        let _in_progress = regions
             .first()
             .filter(|_| is_large)
             .map(|region| coordinator.begin_large(*region));
@@ -341,15 +342,18 @@ impl Participant {
                     .for_each(|it| replica.access_stats().note(it.db, &it.key, now, false));
             }
         }
-        let reapable = regions
-            .iter()
-            .filter(|region| !vetted.contains_key(region) && coordinator.decides_expiry(**region));
+        let reapable = regions.iter().filter(|region| {
+            !vetted.contains_key(region)
+                && coordinator
+                    .lost_copies
+                    .decides_expiry(&coordinator, **region)
+        });
         found.extend(reapable.map(|&region| Found::Reapable { region }));
         Ok(self.response(&regions, found)?)
     }
 
     /// Asks other replicas about the keys of queries in regions that have no majority.
-    fn hear(
+    fn merge_sloppy(
         &self,
         queries: &[Query],
     ) -> impl Future<Output = Result<BTreeMap<Region, Vetted>, WriteError>> {
@@ -366,10 +370,10 @@ impl Participant {
                     .extend(RowKey::head_of(row));
             }
         }
-        let hearing = heads.into_iter().map(move |(region, heads)| async move {
+        let reading = heads.into_iter().map(move |(region, heads)| async move {
             Ok((
                 region,
-                sloppy::hear(
+                sloppy::merge_sloppy(
                     coordinator,
                     (region, &Vec::from_iter(heads)),
                     quorum,
@@ -378,7 +382,7 @@ impl Participant {
                 .await?,
             ))
         });
-        try_join_all(hearing).map(|heard| heard.map(BTreeMap::from_iter))
+        try_join_all(reading).map(|responders| responders.map(BTreeMap::from_iter))
     }
 
     /// What was `found`, with the terms and dots of these regions.
@@ -479,7 +483,7 @@ impl Participant {
         self.coordinator.waiters.serve_heads(fed, blocking).await;
         if self.mode == Mode::Everything {
             // A client that waits in a group that is gone is told so.
-            self.coordinator.waiters.mend_queues().await;
+            self.coordinator.waiters.repair_queues().await;
         }
         reached.map_or_else(|why| failed(ballot::unknown(&why)), |_| StepResponse::Done)
     }
@@ -497,24 +501,25 @@ impl Participant {
 }
 
 /// The runner's next action; `None` once it no longer says that it is at work.
-async fn next_order(
+async fn next_request(
     coordinator: &Arc<Coordinator>,
     (runner, step): StepId,
-    orders: &mut mpsc::UnboundedReceiver<Order>,
-) -> Option<Order> {
+    requests: &mut mpsc::UnboundedReceiver<ActionRequest>,
+) -> Option<ActionRequest> {
     loop {
-        if let Ok(order) = timeout(coordinator.timeout / 8, orders.recv()).await {
-            return order;
+        if let Ok(request) = timeout(LIVENESS_CHECK.of(coordinator.timeout), requests.recv()).await
+        {
+            return request;
         }
         let asking = ask(
             coordinator,
             runner,
             StepRequest::IsRunning { step },
-            Instant::now() + coordinator.timeout,
+            coordinator.call_deadline(),
         );
         tokio::select! {
             biased;
-            order = orders.recv() => return order,
+            request = requests.recv() => return request,
             response = Box::pin(asking) => matches!(response, StepResponse::Done).then_some(())?,
         }
     }

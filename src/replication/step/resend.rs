@@ -16,9 +16,10 @@ use tokio::time::{Duration, Instant, sleep, sleep_until};
 
 use super::calls::ask;
 use super::runner::LockDeadline;
-use super::{PAUSE, TIMEOUTS, across, entry, is_overdue, verdict};
+use super::{across, entry, is_overdue, verdict};
 use crate::base::codec::put_bytes;
 use crate::base::id::{Region, Term};
+use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP_POLL};
 use crate::base::wire::Wire;
 use crate::cluster::ClusterView;
 use crate::commands::Answer;
@@ -178,7 +179,7 @@ pub async fn forward(coordinator: &Arc<Coordinator>, region: Region, task: &mut 
                     }
                     Some(None) => {
                         metrics::RESENT_COMMANDS.increment();
-                        was_late |= sent.elapsed() > coordinator.timeout * 2;
+                        was_late |= sent.elapsed() > NESTED_CALL.of(coordinator.timeout);
                     }
                     recalled => {
                         metrics::UNKNOWN_OUTCOMES.increment();
@@ -252,7 +253,7 @@ fn promises_only_its_commit(
 
 /// Waits until a write can no longer begin, so that it does not after its client was told `UNKNOWN`.
 async fn outlast(coordinator: &Coordinator, task: &Task, sent: Instant) {
-    sleep_until(sent + coordinator.timeout + coordinator.timeout_for(&task.args) + PAUSE).await;
+    sleep_until(sent + coordinator.timeout + coordinator.timeout_for(&task.args) + STEP_POLL).await;
 }
 
 /// Takes the coordinator's term from [`other_term`], or has it claim a later one. Returns the term for the next attempt.
@@ -280,13 +281,7 @@ async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -
     };
     let request = StepRequest::Supersede { region, term };
     matches!(
-        ask(
-            coordinator,
-            node,
-            request,
-            Instant::now() + coordinator.timeout
-        )
-        .await,
+        ask(coordinator, node, request, coordinator.call_deadline()).await,
         StepResponse::Done
     )
 }
@@ -301,7 +296,7 @@ async fn recall(
     attempt: Attempt,
     sent: Instant,
 ) -> Recalled {
-    let (deadline, mut is_closed) = (Instant::now() + coordinator.timeout * (TIMEOUTS - 1), false);
+    let (deadline, mut is_closed) = (Instant::now() + OUTCOME.of(coordinator.timeout), false);
     loop {
         is_closed = is_closed || supersede(coordinator, region, attempt.term).await;
         if is_closed
@@ -311,11 +306,11 @@ async fn recall(
         }
         // The client has to wait for that long anyway.
         let is_cut_off = !coordinator.view.load().reaches_majority(region)
-            && sent.elapsed() > coordinator.timeout * 2 + PAUSE;
+            && sent.elapsed() > NESTED_CALL.of(coordinator.timeout) + STEP_POLL;
         if is_cut_off || is_overdue(coordinator, deadline) {
             return None;
         }
-        sleep(PAUSE).await;
+        sleep(STEP_POLL).await;
     }
 }
 
@@ -327,10 +322,7 @@ async fn ask_owners(
     attempt: Attempt,
     sent: Instant,
 ) -> Option<Recalled> {
-    let (view, deadline) = (
-        coordinator.view.load_full(),
-        Instant::now() + coordinator.timeout,
-    );
+    let (view, deadline) = (coordinator.view.load_full(), coordinator.call_deadline());
     let mut owners: Nodes = view
         .holders(region)
         .into_iter()

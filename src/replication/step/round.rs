@@ -14,9 +14,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::ballot::{self, Ballot, Failure};
 use super::entry::{self, LOCKED};
 use super::locks::{Guard, KeyIds, Waiter};
-use super::{PAUSE, is_overdue, resend, takeover, verdict};
+use super::verdict::OutOfReach;
+use super::{resend, takeover};
 use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Partition, Region, Term};
+use crate::base::timeouts::replication::{STEP_POLL, URGENT_AFTER};
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
@@ -67,7 +69,7 @@ pub(super) struct Round {
     jobs: Vec<Box<Job>>,
     bytes: usize,
     has_script: bool,
-    under_way: Option<UnderWay>,
+    in_progress: Option<UnderWay>,
 }
 
 /// Hashes of scripts that have come to an end here. Any other runs alone: the commands in the round of an endless one would get
@@ -195,26 +197,21 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
         let partitions = coordinator.replica.partitions();
         coordinator
             .scripts
-            .running
+            .running()
             .busy_in(|region| job.keys.iter().any(|key| key.region(partitions) == region))
     };
     loop {
         // Connections that are ready add their commands first.
         yield_now().await;
         let now = Instant::now();
-        let mut blocked = locks.doubted_regions();
-        blocked.retain(|region| verdict::is_out_of_reach(&coordinator, *region));
+        let out_of_reach = OutOfReach::find(&coordinator);
         let is_late = |job: &Job| {
-            let deadline = || job.task.deadline(&coordinator, job.began);
-            let mut regions = job
-                .keys
-                .iter()
-                .map(|key| key.region(coordinator.replica.partitions()));
-            now > job.began + PAUSE
-                && now >= deadline()
-                && (is_overdue(&coordinator, deadline()) || regions.any(|it| blocked.contains(&it)))
+            let partitions = coordinator.replica.partitions();
+            now > job.began + STEP_POLL
+                && now >= job.task.deadline(&coordinator, job.began)
+                && !out_of_reach.allows_extension(job.keys.iter().map(|key| key.region(partitions)))
         };
-        let is_urgent = |job: &Job| now > job.began + coordinator.timeout / 4;
+        let is_urgent = |job: &Job| now > job.began + URGENT_AFTER.of(coordinator.timeout);
         let pass = locks.pass(is_urgent, |job| is_late(job) || busy(job).is_some());
         for (guard, turn) in pass.turns {
             drop(turn.send(guard));
@@ -236,7 +233,7 @@ async fn dispatch(coordinator: Arc<Coordinator>) {
             Some(None) => return,
             None => {}
         }
-        let _ = timeout(PAUSE, locks.changed.notified()).await;
+        let _ = timeout(STEP_POLL, locks.changed.notified()).await;
     }
 }
 
@@ -296,12 +293,14 @@ pub(super) fn perform(
     draft.save();
     let answer = match task.spec.in_step() {
         Handler::Read(_) if transaction::sees(task.spec) => {
-            draft.read(|view| coordinator.see(&call, view))
+            draft.read(|view| coordinator.watched.see(&call, view))
         }
         Handler::Read(read) => draft.read(|view| read(&call, view)),
-        Handler::Write(write) => coordinator.unless_damaged(task.spec, || {
+        Handler::Write(write) => coordinator.evaluator.unless_damaged(task.spec, || {
             draft.in_database(task.db, |draft| {
-                coordinator.change_watched(&call, write, draft, noted, digest_offset)
+                coordinator
+                    .evaluator
+                    .change_watched(&call, write, draft, noted, digest_offset)
             })
         }),
         _ => Err(Obstacle::OtherRegion.into()),
@@ -363,7 +362,7 @@ impl Job {
         draft: &mut Draft,
         noted: &mut Noted,
     ) -> Result<Answer, CommandError> {
-        if let Err(late) = coordinator.check_time(&self.task) {
+        if let Err(late) = coordinator.evaluator.check_time(&self.task) {
             return Ok(Err(late));
         }
         perform(coordinator, &self.task, draft, noted, &|head| {
@@ -379,7 +378,7 @@ impl Round {
             jobs: Vec::new(),
             bytes: 0,
             has_script: false,
-            under_way: None,
+            in_progress: None,
         }
     }
 
@@ -403,7 +402,7 @@ impl Round {
 
     async fn run(mut self, coordinator: Arc<Coordinator>) {
         trace::note(Step::Locked);
-        self.under_way = note_if_large(&coordinator, &self.jobs);
+        self.in_progress = note_if_large(&coordinator, &self.jobs);
         let mut noted = Vec::new();
         while !self.jobs.is_empty() {
             let dropped = match self.evaluate(&coordinator, &mut noted) {
@@ -414,7 +413,7 @@ impl Round {
             };
             noted
                 .iter_mut()
-                .for_each(|noted| coordinator.discard(noted));
+                .for_each(|noted| coordinator.evaluator.discard(noted));
             metrics::STEP_RESTARTS.increment();
             let (at, error) = match dropped {
                 Dropped::Job(at, error) => (at, error),
@@ -469,7 +468,7 @@ impl Round {
         let Round {
             guard,
             jobs,
-            under_way,
+            in_progress,
             ..
         } = self;
         let (steps, replica) = (&coordinator.steps, &coordinator.replica);
@@ -517,7 +516,7 @@ impl Round {
                 }
             }
             failed.map_or(Ok(()), Err)?;
-            *under_way = note_if_large(coordinator, jobs);
+            *in_progress = note_if_large(coordinator, jobs);
             // Terms before locks: a takeover marks the keys in doubt before it publishes its term.
             let terms = draft
                 .regions()
@@ -535,9 +534,11 @@ impl Round {
             if !jobs.iter().all(|job| is_in_place(job)) || !guard.extend(&all) {
                 return Err(Dropped::Contended);
             }
-            coordinator.reap_met(draft, &mut noted[0], |region| {
-                coordinator.decides_expiry(region)
-            })?;
+            coordinator
+                .publisher
+                .reap_met(draft, &mut noted[0], |region| {
+                    coordinator.lost_copies.decides_expiry(coordinator, region)
+                })?;
             Ok(Evaluated {
                 answers,
                 terms,
@@ -591,14 +592,14 @@ impl Round {
             Ok(ballot) => {
                 noted
                     .into_iter()
-                    .for_each(|noted| coordinator.tell_of(noted));
+                    .for_each(|noted| coordinator.publisher.publish_noted(noted));
                 return self.reply(coordinator, evaluated, &parts, ballot).await;
             }
             Err(failure) => failure,
         };
         noted
             .iter_mut()
-            .for_each(|noted| coordinator.discard(noted));
+            .for_each(|noted| coordinator.evaluator.discard(noted));
         for job in self.jobs {
             match (&failure, job.task.spec.in_step()) {
                 (Failure::Aborted, _) | (_, Handler::Read(_)) => job.reroute(coordinator),

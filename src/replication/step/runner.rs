@@ -15,8 +15,9 @@ use tokio::time::Instant;
 use super::calls::{ask, call};
 use super::remote_rows::RemoteRows;
 use super::sloppy::SloppyParts;
-use super::{TIMEOUTS, ballot, is_overdue, verdict};
+use super::{ballot, is_overdue, verdict};
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts::replication::{NESTED_CALL, OUTCOME, STEP};
 use crate::causality::Dot;
 use crate::commands::CommandError;
 use crate::commands::core::outcome::CommandOutcome;
@@ -169,7 +170,7 @@ impl<'a> Runner<'a> {
                     {
                         deadline.at = deadline
                             .at
-                            .max(Instant::now() + self.coordinator.timeout * TIMEOUTS);
+                            .max(Instant::now() + STEP.of(self.coordinator.timeout));
                     }
                     StepResponse::Queued if is_overdue(self.coordinator, deadline.at) => {
                         return Err(Ended::Contended);
@@ -266,7 +267,7 @@ impl<'a> Runner<'a> {
         }
         if let Err(ended) = self.act(std::mem::take(&mut packed.prepares)).await {
             self.leave();
-            let deadline = Instant::now() + coordinator.timeout * (TIMEOUTS - 1);
+            let deadline = Instant::now() + OUTCOME.of(coordinator.timeout);
             match Box::pin(verdict::await_outcome(
                 coordinator,
                 &packed.fenced,
@@ -344,7 +345,7 @@ impl<'a> Runner<'a> {
             self.coordinator,
             node,
             self.request(action),
-            until.unwrap_or_else(|| Instant::now() + self.coordinator.timeout * 2),
+            until.unwrap_or_else(|| Instant::now() + NESTED_CALL.of(self.coordinator.timeout)),
         )
     }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::acceptor;
 use super::calls::{self, ask, call};
 use crate::base::id::{NodeId, Region};
+use crate::base::timeouts::replication::NESTED_CALL;
 use crate::commands::core::session::Quorum;
 use crate::metrics;
 use crate::model::intent::{Intent, Part};
@@ -22,8 +23,8 @@ use crate::model::{Delta, Fault};
 use crate::peer::{StepRequest, StepResponse};
 use crate::replication::Coordinator;
 use crate::replication::vetted::Vetted;
-use crate::replication::write::WriteError;
 use crate::replication::write::fan_out::Nodes;
+use crate::replication::write::{WriteError, check_quorum};
 
 /// The intent with the sloppy parts of a step.
 pub(super) struct SloppyParts {
@@ -79,7 +80,7 @@ impl SloppyParts {
             .quorums
             .write_with(region.db, quorum, owners)
             .replicas;
-        let deadline = Instant::now() + coordinator.timeout;
+        let deadline = coordinator.call_deadline();
         let storing = self.holders.iter().map(|node| {
             ask(
                 coordinator,
@@ -115,7 +116,7 @@ impl SloppyParts {
                 .or_default()
                 .push(part.region);
         }
-        let deadline = Instant::now() + coordinator.timeout * 2;
+        let deadline = Instant::now() + NESTED_CALL.of(coordinator.timeout);
         let answers = by_node.into_iter().map(|(node, regions)| async move {
             let request = StepRequest::Deliver {
                 intent: intent.clone(),
@@ -173,8 +174,8 @@ pub(super) async fn receive(
             .quorums
             .write_with(region.db, quorum, view.ring.owner_count(region));
         // Each try would leave hints.
-        coordinator.has_replica_slots(&view, &view.replica_slots(region), region, need)?;
-        copies.push(coordinator.copy_to_quorum(delta, need));
+        check_quorum(&view, region, need)?;
+        copies.push(coordinator.replicator.copy_to_quorum(delta, need));
     }
     join_all(copies)
         .await
@@ -183,7 +184,7 @@ pub(super) async fn receive(
 }
 
 /// Merges what a sloppy quorum knows of the keys of these head rows, for a step that `writes` or only reads.
-pub(super) async fn hear(
+pub(super) async fn merge_sloppy(
     coordinator: &Arc<Coordinator>,
     (region, heads): (Region, &[Bytes]),
     quorum: Quorum,
@@ -192,22 +193,26 @@ pub(super) async fn hear(
     let (view, quorums) = (coordinator.view.load_full(), &coordinator.quorums);
     let owners = view.ring.owner_count(region);
     let (_, mut asking) =
-        coordinator.to_read(&view, region, quorums.read_with(region.db, quorum, owners));
+        coordinator
+            .reader
+            .to_read(&view, region, quorums.read_with(region.db, quorum, owners));
     if writes {
         let need = quorums.write_with(region.db, quorum, owners);
-        coordinator
-            .has_replica_slots(&view, &view.replica_slots(region), region, need)
+        check_quorum(&view, region, need)
             .inspect_err(|_| metrics::WRITE_QUORUM_FAILURES.increment())?;
         let others = coordinator
             .terms
-            .others_to_hear(region, quorums.write_of(region.db).into());
+            .others_to_read(region, quorums.write_of(region.db).into());
         asking.others = others.min(asking.candidates.len());
     }
-    let (heard, vetted) = coordinator.hear_and_vet(region, heads, &asking).await?;
-    if !writes && heard.len() < asking.others {
+    let (responders, vetted) = coordinator
+        .reader
+        .merge_from_peers(region, heads, &asking)
+        .await?;
+    if !writes && responders.len() < asking.others {
         metrics::READ_QUORUM_FAILURES.increment();
         return Err(WriteError::FewAnswers {
-            have: heard.len(),
+            have: responders.len(),
             need: asking.others,
         });
     }

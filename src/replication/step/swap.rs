@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use super::entry::{LOCKED, NO_TAKEOVER};
 use super::runner::{Ended, LockDeadline, Runner};
-use super::{TIMEOUTS, across, flush};
+use super::{across, flush};
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_SWAPPED_ROWS;
+use crate::base::timeouts::replication::LOCK_ALL;
 use crate::commands::CommandError;
 use crate::commands::generic::swap::too_large;
 use crate::model::{Fault, RowKey};
@@ -26,8 +27,7 @@ pub async fn run(coordinator: &Arc<Coordinator>, task: &Task, dbs: [Db; 2]) -> F
     if coordinator.view.load().is_sole_everywhere() {
         return CommandError::from(Fault::NoMemory).into();
     }
-    let mut deadline =
-        LockDeadline::new(Instant::now() + coordinator.timeout * TIMEOUTS * 3, false);
+    let mut deadline = LockDeadline::new(Instant::now() + LOCK_ALL.of(coordinator.timeout), false);
     while coordinator.view.load().has_steps() {
         let why = match try_to_swap(coordinator, task, dbs, &mut deadline).await {
             Ok(finished) => return finished,
@@ -69,7 +69,9 @@ async fn try_to_swap(
         let pages: Vec<_> = asked
             .iter()
             .map(|&(node, region, from)| {
-                coordinator.page_at(node, region, from, (LISTED_AT_ONCE.1, None))
+                coordinator
+                    .scanner()
+                    .page_at(node, region, from, (LISTED_AT_ONCE.1, None))
             })
             .collect();
         let pages = try_join_all(pages).await.map_err(|_| Ended::Aborted)?;

@@ -19,8 +19,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::{self, ask};
-use super::{PAUSE, TIMEOUTS, acceptor, is_overdue, verdict};
+use super::verdict::OutOfReach;
+use super::{acceptor, is_overdue};
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP, STEP_POLL};
 use crate::cluster::{ClusterView, STEPS};
 use crate::metrics;
 use crate::model::KeySet;
@@ -42,7 +44,7 @@ pub(super) struct Fences {
     /// By database and partition: the number of its term, or 0.
     terms: Vec<AtomicU64>,
     /// The databases and groups that are being taken over.
-    under_way: Mutex<BTreeSet<(Db, Partition)>>,
+    in_progress: Mutex<BTreeSet<(Db, Partition)>>,
     ended: Notify,
     pub found_intents: Notify,
 }
@@ -65,7 +67,7 @@ impl Fences {
             core: core.clone(),
             me: core.view.load().me,
             terms: (0..count).map(|_| AtomicU64::new(0)).collect(),
-            under_way: Mutex::default(),
+            in_progress: Mutex::default(),
             ended: Notify::new(),
             found_intents: Notify::new(),
         }
@@ -160,7 +162,7 @@ pub(super) async fn await_fence(
         if !std::mem::replace(&mut has_begun, true) {
             trace::note(Step::Claims(region.partition));
         }
-        let _ = timeout(PAUSE, ended).await;
+        let _ = timeout(STEP_POLL, ended).await;
     }
 }
 
@@ -179,7 +181,7 @@ pub(super) async fn await_own_fence(
 /// Waits until the rows of these regions have all committed steps of earlier terms, where this node can see to that.
 /// Returns `false` if that has not happened in time.
 pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -> bool {
-    let deadline = Instant::now() + coordinator.timeout * TIMEOUTS;
+    let deadline = Instant::now() + STEP.of(coordinator.timeout);
     while regions
         .iter()
         .any(|region| super::leftovers::are_in(coordinator, &coordinator.view.load(), *region))
@@ -187,7 +189,7 @@ pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -
         if is_overdue(coordinator, deadline) {
             return false;
         }
-        sleep(PAUSE).await;
+        sleep(STEP_POLL).await;
     }
     if !coordinator.view.load().has_steps() {
         return true;
@@ -198,12 +200,12 @@ pub async fn await_settled(coordinator: &Arc<Coordinator>, regions: &[Region]) -
     for region in regions {
         let fenced = await_own_fence(coordinator, *region, deadline).await;
         while fenced.is_ok() && coordinator.steps.locks.has_doubts_in(*region) {
-            if is_overdue(coordinator, deadline)
-                || Instant::now() >= deadline && verdict::is_out_of_reach(coordinator, *region)
+            if Instant::now() >= deadline
+                && !OutOfReach::find(coordinator).allows_extension([*region])
             {
                 return false;
             }
-            sleep(PAUSE).await;
+            sleep(STEP_POLL).await;
         }
         if fenced == Err(Unfenced::Late) {
             return false;
@@ -251,7 +253,7 @@ pub async fn confirm(coordinator: &Coordinator, terms: &[(Region, Term)]) -> boo
 /// Fences a region with a later term than `term`, so that nothing more is chosen under that one.
 pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, term: Term) -> bool {
     // A new term would abort the script, which may be the command in question.
-    if coordinator.scripts.running.holding(region).is_some() {
+    if coordinator.scripts.running().holding(region).is_some() {
         return false;
     }
     coordinator.terms.adopt(region.partition, term);
@@ -259,7 +261,7 @@ pub(super) async fn supersede(coordinator: &Arc<Coordinator>, region: Region, te
     let fenced = await_own_fence(
         coordinator,
         region,
-        Instant::now() + coordinator.timeout / 2,
+        Instant::now() + FENCE_FOR_PEER.of(coordinator.timeout),
     )
     .await;
     fenced.is_ok_and(|own| own > term)
@@ -278,16 +280,13 @@ pub async fn inherit(
         .iter()
         .map(|partition| (*partition, Term::NONE))
         .collect();
-    let committer = coordinator.replica.committer();
     gather(coordinator, peer, None, claims).await.is_some()
-        && committer.wait(committer.last()).await.is_ok()
+        && coordinator.await_stored().await.is_ok()
 }
 
 /// Waits without a thread while a slow script or long work holds a region.
 pub(super) async fn await_region(coordinator: &Coordinator, region: Region) {
-    while coordinator.scripts.running.holding(region).is_some() {
-        sleep(PAUSE).await;
-    }
+    coordinator.scripts.running().until_released(region).await;
     coordinator.await_keys(region, KeySet::all).await;
 }
 
@@ -295,7 +294,7 @@ fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
     let group = (region.db, view.group(region.partition));
     if !coordinator.may_give_dots()
         || coordinator.given_leases.may_have_forgotten()
-        || !coordinator.steps.fences.under_way.lock().insert(group)
+        || !coordinator.steps.fences.in_progress.lock().insert(group)
     {
         return;
     }
@@ -307,7 +306,7 @@ fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
             fences.ended.notify_waiters();
             coordinator.terms.step_back(4).await;
         }
-        fences.under_way.lock().remove(&group);
+        fences.in_progress.lock().remove(&group);
         fences.ended.notify_waiters();
     }));
 }
@@ -325,7 +324,7 @@ async fn take_over(coordinator: &Arc<Coordinator>, wanted: Region) -> Option<()>
             || view.coordinator(*at) == Some(view.me)
                 && view.group(*at) == view.group(wanted.partition))
             && fences.term(region(*at)).is_none()
-            && coordinator.scripts.running.holding(region(*at)).is_none()
+            && coordinator.scripts.running().holding(region(*at)).is_none()
     };
     // A term serves for one fence only, since a second one could decide otherwise.
     let spent = |at| {
@@ -401,7 +400,7 @@ async fn gather_from_majority(
         ))
     };
     let mut pulls: FuturesUnordered<_> = view.live_holders(wanted).into_iter().map(pull).collect();
-    let mut heard = BTreeMap::from([(view.me, BTreeSet::new())]);
+    let mut responders = BTreeMap::from([(view.me, BTreeSet::new())]);
     loop {
         let terms = claims.iter().map(|&(partition, term)| {
             (
@@ -414,7 +413,7 @@ async fn gather_from_majority(
         });
         let is_whole = |(region, _): &(Region, Term)| {
             view.is_majority(*region, |node| {
-                heard
+                responders
                     .get(&node)
                     .is_some_and(|missed| !missed.contains(region))
             })
@@ -424,7 +423,7 @@ async fn gather_from_majority(
             return whole;
         }
         match pulls.next().await {
-            Some(pulled) => heard.extend(pulled),
+            Some(pulled) => responders.extend(pulled),
             None => return whole,
         }
     }
@@ -438,13 +437,8 @@ async fn gather(
     claims: Vec<(Partition, Term)>,
 ) -> Option<Gathered> {
     let replica = &coordinator.replica;
-    let response = ask(
-        coordinator,
-        peer,
-        StepRequest::Gather { db, claims },
-        Instant::now() + coordinator.timeout,
-    )
-    .await;
+    let request = StepRequest::Gather { db, claims };
+    let response = ask(coordinator, peer, request, coordinator.call_deadline()).await;
     calls::is_deposed(coordinator, &response);
     let StepResponse::Gathered { mut gathered } = response else {
         return None;
@@ -523,13 +517,7 @@ async fn store_on_majority(
             fences: fences.to_vec(),
             intents: intents.to_vec(),
         };
-        let response = ask(
-            coordinator,
-            node,
-            request,
-            Instant::now() + coordinator.timeout,
-        )
-        .await;
+        let response = ask(coordinator, node, request, coordinator.call_deadline()).await;
         calls::is_deposed(coordinator, &response);
         matches!(response, StepResponse::Done).then_some(node)
     };

@@ -10,11 +10,12 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
 use super::calls::ask;
-use super::{PAUSE, is_overdue, takeover};
+use super::{is_overdue, takeover};
 use crate::base::id::{NodeId, Region};
-use crate::model::intent::{Intent, Part};
+use crate::base::timeouts::replication::{FENCE_FOR_PEER, STEP_POLL};
+use crate::model::intent::Part;
 use crate::peer::{PartState, StepRequest, StepResponse};
-use crate::replication::Coordinator;
+use crate::replication::{Coordinator, CoordinatorCore};
 
 /// Whether the step of these parts has committed; `None` while that cannot be said.
 pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<bool> {
@@ -28,7 +29,7 @@ pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<b
             .or_default()
             .push(*part);
     }
-    let deadline = Instant::now() + coordinator.timeout;
+    let deadline = coordinator.call_deadline();
     let asking = |(judge, parts): (Option<NodeId>, _)| async move {
         Some(ask(coordinator, judge?, StepRequest::Judge { parts }, deadline).await)
     };
@@ -40,17 +41,15 @@ pub async fn outcome(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Option<b
         true,
     );
     while let Some(answer) = answers.next().await {
-        match answer {
-            Some(StepResponse::Judged {
-                verdict: PartState::Committed,
-            }) => return Some(true),
-            Some(StepResponse::Judged {
-                verdict: PartState::Rejected,
-            }) => return Some(false),
-            Some(StepResponse::Judged {
-                verdict: PartState::Chosen,
-            }) => {}
-            _ => all_chosen = false,
+        let verdict = match answer {
+            Some(StepResponse::Judged { verdict }) => verdict,
+            _ => PartState::Open,
+        };
+        match verdict {
+            PartState::Committed => return Some(true),
+            PartState::Rejected => return Some(false),
+            PartState::Chosen => {}
+            PartState::Open => all_chosen = false,
         }
     }
     all_chosen.then_some(true)
@@ -66,36 +65,58 @@ pub(super) async fn await_outcome(
         if let Some(committed) = outcome(coordinator, parts).await {
             return Some(committed);
         }
-        let is_cut_off = parts
-            .iter()
-            .any(|part| !coordinator.view.load().reaches_majority(part.region));
-        if is_cut_off && !coordinator.is_view_fresh() || is_overdue(coordinator, deadline) {
+        if is_cut_off(coordinator, parts) && !coordinator.is_view_fresh()
+            || is_overdue(coordinator, deadline)
+        {
             return None;
         }
-        sleep(PAUSE).await;
+        sleep(STEP_POLL).await;
     }
 }
 
-/// Whether keys of a region are locked by a step that cannot be decided, because one of its parts has no majority.
+/// The regions with keys that are locked by a step that cannot be decided, because one of its parts has no majority.
 ///
-/// Large work must not extend a wait for such keys: the layout change that restores the majority waits for all commands.
-pub(super) fn is_out_of_reach(coordinator: &Coordinator, region: Region) -> bool {
-    let view = coordinator.view.load();
-    let blocks = |intent: &Arc<Intent>| {
-        coordinator.steps.awaits(intent)
-            && intent.parts().any(|part| part.region == region)
-            && intent
-                .step()
-                .iter()
-                .any(|part| !view.reaches_majority(part.region))
-    };
-    coordinator.steps.locks.has_doubts_in(region)
-        && coordinator.replica.intents().all().iter().any(blocks)
+/// It is a snapshot, so that it can be used while the lock table is held.
+pub(super) struct OutOfReach<'a> {
+    core: &'a CoordinatorCore,
+    regions: Vec<Region>,
+}
+
+impl OutOfReach<'_> {
+    pub fn find(coordinator: &Coordinator) -> OutOfReach<'_> {
+        let (core, mut regions) = (
+            &*coordinator.core,
+            coordinator.steps.locks.doubted_regions(),
+        );
+        if !regions.is_empty() {
+            let mut intents = core.replica.intents().all();
+            intents.retain(|it| coordinator.steps.awaits(it) && is_cut_off(core, &it.step()));
+            let parts = || intents.iter().flat_map(|it| it.parts());
+            regions.retain(|region| parts().any(|part| part.region == *region));
+        }
+        OutOfReach { core, regions }
+    }
+
+    /// Whether a wait for keys of these regions goes on past its deadline. Large work extends it, except for keys that are out of
+    /// reach: the layout change that restores the majority waits for all commands.
+    pub fn allows_extension(&self, regions: impl IntoIterator<Item = Region>) -> bool {
+        self.core.progress.later(None).is_some()
+            && !regions.into_iter().any(|it| self.regions.contains(&it))
+    }
+}
+
+/// Whether one of a step's parts has no majority.
+fn is_cut_off(core: &CoordinatorCore, parts: &[Part]) -> bool {
+    let view = core.view.load();
+    parts.iter().any(|part| !view.reaches_majority(part.region))
 }
 
 /// This node's verdict on parts, as their coordinator.
 pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> PartState {
-    let (deadline, mut verdict) = (Instant::now() + coordinator.timeout / 2, PartState::Chosen);
+    let (deadline, mut verdict) = (
+        Instant::now() + FENCE_FOR_PEER.of(coordinator.timeout),
+        PartState::Chosen,
+    );
     parts
         .iter()
         .for_each(|part| coordinator.terms.adopt(part.region.partition, part.term));
@@ -112,7 +133,7 @@ pub(super) async fn judge(coordinator: &Arc<Coordinator>, parts: &[Part]) -> Par
 fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
     // A ballot ends after its deltas are applied, or after its fence is given up. So it is read before those.
     let is_chosen = coordinator.steps.ballots.is_chosen(part);
-    if coordinator.scripts.running.holding(part.region).is_some() {
+    if coordinator.scripts.running().holding(part.region).is_some() {
         return None;
     }
     if coordinator.replica.has(part.region, part.dot) {
@@ -138,6 +159,6 @@ fn judge_one(coordinator: &Coordinator, part: &Part) -> Option<PartState> {
 }
 
 fn is_applied(coordinator: &Coordinator, part: &Part) -> bool {
-    coordinator.scripts.running.holding(part.region).is_none()
+    coordinator.scripts.running().holding(part.region).is_none()
         && coordinator.replica.has(part.region, part.dot)
 }

@@ -8,16 +8,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::sleep;
 
+use super::Tracking;
 use super::queue::{KEY_BYTES, most_bytes};
-use super::{PAUSE, Tracking};
+use crate::base::timeouts::replication::{REAPER_OVERDUE, TRACKING_PAUSE};
 use crate::causality::expiry::of_value;
 use crate::causality::{Cell, Payload};
 use crate::env::blocking;
 use crate::model::Fault;
 use crate::peer::ChangedKeys;
 
-/// After how many timeouts an expired key that is still stored shows that the reaper is held up.
-const OVERDUE_TIMEOUTS: u32 = 4;
 /// How long a single node leaves an expired key to its reaper, which reports it by deleting it.
 const REAPER_MS: u64 = 500;
 /// A difference between the two clocks' progress that counts as a jump.
@@ -108,7 +107,7 @@ impl Tracking {
     pub(super) async fn watch_deadlines(self: &Arc<Self>, mut last: Clocks) {
         let mut reported_until = last.now_ms;
         loop {
-            sleep(PAUSE).await;
+            sleep(TRACKING_PAUSE).await;
             let (this, clocks) = (self.clone(), self.clocks());
             let elapsed = clocks.uptime_ms.saturating_sub(last.uptime_ms);
             let is_set_back = clocks.now_ms + JUMP_MS < last.now_ms + elapsed;
@@ -145,7 +144,7 @@ impl Tracking {
         siblings.map_or_else(|| self.invalidate_all(), report);
         let overdue = period
             .end
-            .saturating_sub((self.timeout * OVERDUE_TIMEOUTS).as_millis() as u64);
+            .saturating_sub(REAPER_OVERDUE.of(self.timeout).as_millis() as u64);
         for region in regions {
             let first = self.replica.tally(region).next_deadline;
             // A hash's later deadlines, and those that were spilled to disk, are found only by the reaper.

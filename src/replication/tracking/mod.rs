@@ -33,6 +33,7 @@ pub use self::queue::{Invalidation, InvalidationQueue};
 pub use self::readers::{HoldBack, TrackingTable};
 use self::routing::Routing;
 use crate::base::id::{NodeId, Partition, Region};
+use crate::base::timeouts::replication::{FLUSH_INVALIDATION, KEY_LOG_KEPT, TRACKING_PAUSE};
 use crate::cluster::ClusterView;
 use crate::commands::core::caching::WriterId;
 use crate::env::Env;
@@ -40,11 +41,6 @@ use crate::model::RowKey;
 use crate::model::look::has_expired_part;
 use crate::peer::ChangedKeys;
 use crate::replica::{ObservedRow, Replica, RowObserver};
-
-/// The pause between two rounds of upkeep, and before a failed poll is repeated.
-const PAUSE: Duration = Duration::from_millis(100);
-/// For how many timeouts after the last poll the key log is kept.
-const LOG_TIMEOUTS: u32 = 4;
 
 thread_local! {
     /// The client whose write this thread is applying.
@@ -172,7 +168,7 @@ impl Tracking {
 
     /// Keep the result during a flush, so that clients get one invalidation instead of one for each region.
     pub(super) fn flushing(&self) -> InvalidateAfter<'_> {
-        let until = Instant::now() + self.timeout / 4;
+        let until = Instant::now() + FLUSH_INVALIDATION.of(self.timeout);
         self.state.lock().flushing_until.get_or_insert(until);
         InvalidateAfter(self)
     }
@@ -216,7 +212,7 @@ impl Tracking {
     async fn run(self: Arc<Self>, began: deadlines::Clocks) {
         let upkeep = async {
             while self.keep_up() {
-                sleep(PAUSE).await;
+                sleep(TRACKING_PAUSE).await;
             }
         };
         let deadlines =
@@ -233,7 +229,7 @@ impl Tracking {
         let mut state = self.state.lock();
         state
             .log
-            .take_if(|log| log.last_read.elapsed() > self.timeout * LOG_TIMEOUTS);
+            .take_if(|log| log.last_read.elapsed() > KEY_LOG_KEPT.of(self.timeout));
         if !self.start_what_is_needed(&mut state) {
             self.replica.set_observer(None);
             (state.is_active, state.siblings) = (false, SiblingDeadlines::default());

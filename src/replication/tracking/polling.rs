@@ -6,8 +6,9 @@ use std::sync::Arc;
 use tokio::time::{sleep, timeout};
 
 use super::key_log::KeyLog;
-use super::{PAUSE, State, Tracking};
+use super::{State, Tracking};
 use crate::base::id::NodeId;
+use crate::base::timeouts::replication::{FIRST_POLLS, LONG_POLL, TRACKING_PAUSE};
 use crate::peer::{KeyLogPage, Request, Response};
 
 impl Tracking {
@@ -24,7 +25,11 @@ impl Tracking {
         loop {
             let connected = self.connected.notified();
             // The polls of a node that was replaced may never end.
-            if is_connected() || timeout(self.timeout * 2, connected).await.is_err() {
+            if is_connected()
+                || timeout(FIRST_POLLS.of(self.timeout), connected)
+                    .await
+                    .is_err()
+            {
                 return;
             }
         }
@@ -35,7 +40,7 @@ impl Tracking {
         let logged = self.logged.notified();
         let mut page = self.page(from);
         if from == Some(page.next) {
-            let _ = timeout(self.timeout / 4, logged).await;
+            let _ = timeout(LONG_POLL.of(self.timeout), logged).await;
             page = self.page(from);
         }
         Response::KeyLog(page)
@@ -82,7 +87,7 @@ impl Tracking {
                 return;
             }
             if from.is_none() {
-                sleep(PAUSE).await;
+                sleep(TRACKING_PAUSE).await;
             }
         }
     }

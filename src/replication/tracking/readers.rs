@@ -190,7 +190,7 @@ impl TrackingTable {
     pub fn set_max_keys(&self, max_keys: usize) {
         let mut table = self.0.lock();
         table.max_keys = max_keys;
-        table.make_room();
+        table.evict_excess();
     }
 
     /// The figures of `INFO`.
@@ -291,10 +291,10 @@ impl Table {
         let at = entry.clients.partition_point(|id| *id < client);
         entry.clients.insert(at, client);
         self.items += entry.clients.len();
-        self.make_room();
+        self.evict_excess();
     }
 
-    fn make_room(&mut self) {
+    fn evict_excess(&mut self) {
         while (1..self.keys.len()).contains(&self.max_keys)
             || self.bytes + self.items * size_of::<u64>() > HEADROOM.limit() / MEMORY_DIVISOR
         {

@@ -1,21 +1,61 @@
 //! Runs a write command, transaction or script over a draft, and notes what is to be published.
 
+use std::sync::{Arc, Weak};
+
 use bytes::Bytes;
 
 use crate::base::id::Region;
+use crate::commands::acl::{CallSite, Denial};
 use crate::commands::core::outcome::Obstacle;
-use crate::commands::{Answer, Call, CommandError, events};
-use crate::model::{Delta, Draft};
+use crate::commands::core::spec::{Flags, Spec};
+use crate::commands::node::pubsub::News;
+use crate::commands::script_host::single_partition::Around;
+use crate::commands::script_host::verify::Caller;
+use crate::commands::{Answer, Call, CommandError, Session, events};
+use crate::model::{Delta, Draft, Fault};
 use crate::replica::{Commit, Demand};
+use crate::replication::access::AccessSlot;
+use crate::replication::pubsub::Publisher;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::pubsub::monitors::ScriptLines;
+use crate::replication::scripts::script::Scripts;
+use crate::replication::scripts::watched::Watched;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
 use crate::replication::tracking::Attribution;
-use crate::replication::{Coordinator, Task, WriteCommand};
+use crate::replication::write_credit::WriteCredit;
+use crate::replication::{CoordinatorCore, Task, WriteCommand};
 use crate::resp::Reply;
 
-impl Coordinator {
+/// Runs commands over drafts, for steps and unfenced writes. It sends no deltas.
+pub(in crate::replication) struct Evaluator {
+    core: Arc<CoordinatorCore>,
+    scripts: Arc<Scripts>,
+    watched: Arc<Watched>,
+    publisher: Arc<Publisher>,
+    credit: Arc<WriteCredit>,
+    access: Arc<AccessSlot>,
+}
+
+impl Evaluator {
+    pub fn new(
+        core: &Arc<CoordinatorCore>,
+        scripts: &Arc<Scripts>,
+        watched: &Arc<Watched>,
+        publisher: &Arc<Publisher>,
+        credit: &Arc<WriteCredit>,
+        access: &Arc<AccessSlot>,
+    ) -> Arc<Self> {
+        Arc::new(Evaluator {
+            core: core.clone(),
+            scripts: scripts.clone(),
+            watched: watched.clone(),
+            publisher: publisher.clone(),
+            credit: credit.clone(),
+            access: access.clone(),
+        })
+    }
+
     /// Has the replica run a command over a draft of its keys, unless its time has passed when it gets them.
     #[inline]
     pub(super) fn update<S>(
@@ -25,13 +65,10 @@ impl Coordinator {
         mut change: impl FnMut(&Call, &mut Draft) -> Answer,
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(Reply, Option<Commit<S>>), CommandError> {
-        let call = Call {
-            spec: task.spec,
-            args: &task.args,
-        };
+        let call = task.call();
         let demand = Demand {
-            keys: &|| self.key_set(task),
-            length: self.length_of(task),
+            keys: &|| self.core.key_set(task),
+            length: self.core.length_of(task),
             may_refuse: true,
         };
         let admit = || {
@@ -40,9 +77,9 @@ impl Coordinator {
         };
         let change = |draft: &mut Draft| change(&call, draft);
         let _writer = task.quorum.writer.map(Attribution::to);
-        self.replica.update_keys(
+        self.core.replica.update_keys(
             (region, demand),
-            self.env.now_ms(),
+            self.core.env.now_ms(),
             admit,
             change,
             replicate,
@@ -51,16 +88,16 @@ impl Coordinator {
 
     /// Refuses a command whose deadline has passed: its client was told UNKNOWN, and may have
     /// checked the key since.
-    pub(in crate::replication) fn check_time(&self, task: &Task) -> Result<(), CommandError> {
+    pub fn check_time(&self, task: &Task) -> Result<(), CommandError> {
         match task.until_ms {
-            Some(until_ms) if until_ms < self.env.uptime_ms() => Err(Obstacle::TooLate.into()),
+            Some(until_ms) if until_ms < self.core.env.uptime_ms() => Err(Obstacle::TooLate.into()),
             _ => Ok(()),
         }
     }
 
     /// Runs a command over a draft; notes what a script publishes and, if they are enabled, the
     /// keyspace events.
-    pub(in crate::replication) fn change(
+    pub fn change(
         &self,
         call: &Call,
         command: WriteCommand,
@@ -74,9 +111,9 @@ impl Coordinator {
         answer
     }
 
-    /// Like [`Coordinator::change`], with the digest offsets of watched keys, and without counting expired keys.
+    /// Like [`Evaluator::change`], with the digest offsets of watched keys, and without counting expired keys.
     #[inline]
-    pub(in crate::replication) fn change_watched(
+    pub fn change_watched(
         &self,
         call: &Call,
         command: WriteCommand,
@@ -97,18 +134,18 @@ impl Coordinator {
 
     /// Gives `WAIT` a dot to ask for. A node that may issue none still removes.
     pub(super) fn mark_removals(&self, draft: &mut Draft) {
-        if self.may_give_dots() {
+        if self.core.may_give_dots() {
             draft.issue_dot_for_removals();
         }
     }
 
     /// Takes back what was noted of a draft that is not committed.
-    pub(in crate::replication) fn discard(&self, noted: &mut Noted) {
+    pub fn discard(&self, noted: &mut Noted) {
         noted.events.clear();
         noted.news.clear();
         noted.monitored = ScriptLines::default();
         while let Some((head, by)) = noted.offsets.pop() {
-            self.toggle_offset(&head, by);
+            self.watched.toggle_offset(&head, by);
         }
     }
 
@@ -126,25 +163,115 @@ impl Coordinator {
             ..
         }: &mut Noted,
     ) -> Answer {
-        let told = self.notified.classes().any();
+        let has_events = self.publisher.classes().any();
         let mut note = |call: &Call, draft: &Draft| {
-            if told {
+            if has_events {
                 events.extend(events::of(call, draft));
             }
-            if self.may_note_nothing(call, draft) {
-                self.note_nothing(call, draft, offsets);
+            if self.watched.may_be_no_op(call, draft) {
+                self.watched
+                    .note_no_op(&self.core.replica, call, draft, offsets);
             }
         };
         if script::is(call.spec) {
             return self.run_held(call, draft, &mut note, news, monitored);
         }
-        if !told && !self.may_note_nothing(call, draft) {
+        if !has_events && !self.watched.may_be_no_op(call, draft) {
             return command(call, draft);
         }
         draft.save();
         let answer = command(call, draft);
         if answer.is_ok() {
             note(call, draft);
+        }
+        answer
+    }
+
+    /// Runs a script over a draft as this node's.
+    fn run_held(
+        &self,
+        call: &Call,
+        draft: &mut Draft,
+        note: &mut dyn FnMut(&Call, &Draft),
+        news: &mut Vec<News>,
+        monitored: &mut ScriptLines,
+    ) -> Answer {
+        let mut publish = |message: News| {
+            let count = self.publisher.receivers(&message);
+            news.push(message);
+            count
+        };
+        let is_function = call.arg(2).len() > 1;
+        let run = self.scripts.running().begin(
+            &self.core.env,
+            script::name_of(call),
+            call.args.get(script::COUNT_AT..).unwrap_or_default(),
+            is_function,
+        );
+        run.0.note_regions(draft.regions());
+        let mut ran = |call: &Call, draft: &Draft| {
+            run.0.note_regions(draft.regions());
+            if let Some(line) = self.publisher.line_of_script(draft.db(), call) {
+                monitored.push(line);
+            }
+            if draft.covers_all() {
+                self.core.note_use(draft.db(), call, draft.now());
+            }
+        };
+        let mut note = |call: &Call, draft: &Draft| {
+            if call.spec.flags.has(Flags::WRITE) {
+                run.0.note_write();
+            }
+            note(call, draft);
+        };
+        let around = Around {
+            caller: None,
+            is_full: self.credit.is_full(),
+            overseer: run.0.clone(),
+            ran: &mut ran,
+            note: &mut note,
+            publish: &mut publish,
+        };
+        if let Some(caller) = script::code_and_caller(call).1
+            && let Some(access) = self.access.get().and_then(Weak::upgrade)
+            && let Some((session, command)) = Session::of_caller(caller, access.all_users())
+        {
+            let deny = |denial: &Denial| access.deny(&session, &command, denial, CallSite::Script);
+            return script::perform(
+                call,
+                draft,
+                Around {
+                    caller: Some(Caller {
+                        session: &session,
+                        deny: &deny,
+                    }),
+                    ..around
+                },
+            );
+        }
+        script::perform(call, draft, around)
+    }
+
+    /// Evaluates a write. A transaction or script fails as a whole if one of its long replies meets damage: after its commit no
+    /// other owner could run it.
+    pub fn unless_damaged(&self, spec: &Spec, evaluate: impl FnOnce() -> Answer) -> Answer {
+        if !transaction::is(spec) && !script::is(spec) {
+            return evaluate();
+        }
+        let failed_reads = self.core.replica.damage().failed_reads();
+        let is_long = |reply: &Reply| matches!(reply, Reply::Long(_)) || reply.has_long();
+        let answer = evaluate().map(|reply| match reply {
+            Reply::Array(replies) if replies.iter().any(is_long) => {
+                self.core.env.step_aside();
+                Reply::array(replies.into_iter().map(Reply::into_whole))
+            }
+            reply => reply,
+        });
+        if self.core.replica.damage().failed_reads() != failed_reads {
+            return Err(Fault::Store(
+                "damaged data was read; redynamo doctor names the file".into(),
+            )
+            .into());
         }
         answer
     }

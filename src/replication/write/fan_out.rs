@@ -24,20 +24,24 @@ use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
 use super::WriteError;
-use super::term::SlowWrite;
+use super::strict::Written;
+use super::term::{HeldTerms, SlowWrite};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
+use crate::base::timeouts::replication::STAND_IN_AFTER;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::env::CallError;
 use crate::metrics;
 use crate::model::Delta;
 use crate::peer::{Exception, Request, Response};
-use crate::replication::Coordinator;
-use crate::replication::change_stream::{Delivery, Receipt};
-use crate::replication::load::Entered;
+use crate::replication::CoordinatorCore;
+use crate::replication::change_stream::{ChangeStreams, Delivery, Receipt};
+use crate::replication::load::{Entered, Load};
+use crate::replication::peer_latency::PeerLatencies;
 use crate::replication::quorum::Need;
 use crate::replication::trace::{self, Step};
+use crate::replication::transfer::Transfers;
 use crate::storage::{CommitWait, Ticket};
 
 /// A delta with more rows would hold up the others of its batch.
@@ -47,7 +51,7 @@ const STREAMED_ROWS: usize = 256;
 pub(in crate::replication) type Nodes = SmallVec<[NodeId; 4]>;
 
 /// What a replica has made of a delta: it is stored, unless there is an exception.
-type Said = Result<Option<Exception>, CallError>;
+type Ack = Result<Option<Exception>, CallError>;
 
 /// How a replica's answer will come.
 enum Expected {
@@ -62,7 +66,7 @@ enum Expected {
 /// What a look at the expected answers came to.
 enum Polled {
     /// The replica at this place of those that are pending has answered.
-    Answer(usize, Said),
+    Answer(usize, Ack),
     /// None has, but a batch will wake the task in time, by its answer or by being late.
     Timely,
     /// None has, and only a timer of the caller's would end the wait.
@@ -76,9 +80,20 @@ pub(in crate::replication) struct Under {
     pub term: Option<Term>,
     /// Whether stand-ins check a conditional delta for conflicts. Their rows are often stale, so
     /// they never check in a strict quorum, and only once in a sloppy one.
-    pub stand_ins_look: bool,
+    pub stand_ins_check: bool,
     /// Whether it is a strict write that was decided under that term, see [`written`](super::strict).
     pub exact: bool,
+}
+
+impl Under {
+    /// For a delta that is no strict write, and that stand-ins do not check.
+    pub fn plain(term: Option<Term>) -> Under {
+        Under {
+            term,
+            stand_ins_check: false,
+            exact: false,
+        }
+    }
 }
 
 /// A call on its way.
@@ -92,7 +107,7 @@ pub(in crate::replication) struct FanOut {
     /// Held while its replicas may have to fetch something, and a client waits.
     slow: Option<SlowWrite>,
     conditional: bool,
-    stand_ins_look: bool,
+    stand_ins_check: bool,
     /// The replicas that have not answered yet.
     pending: SmallVec<[(ReplicaSlot, Expected); 3]>,
     /// The nodes that were sent the delta or have it: none gets it twice.
@@ -124,22 +139,62 @@ pub(in crate::replication) enum FanOutResult {
     Short,
 }
 
-impl Coordinator {
+/// Sends deltas to owners and stand-ins. It evaluates no commands.
+pub(in crate::replication) struct Replicator {
+    core: Arc<CoordinatorCore>,
+    terms: Arc<HeldTerms>,
+    streams: Arc<ChangeStreams>,
+    transfers: Arc<Transfers>,
+    peer_latencies: Arc<PeerLatencies>,
+    written: Arc<Written>,
+    behind: Arc<Load>,
+}
+
+impl Replicator {
+    pub fn new(
+        core: &Arc<CoordinatorCore>,
+        terms: &Arc<HeldTerms>,
+        streams: &Arc<ChangeStreams>,
+        transfers: &Arc<Transfers>,
+        peer_latencies: &Arc<PeerLatencies>,
+        written: &Arc<Written>,
+        behind: &Arc<Load>,
+    ) -> Arc<Self> {
+        Arc::new(Replicator {
+            core: core.clone(),
+            terms: terms.clone(),
+            streams: streams.clone(),
+            transfers: transfers.clone(),
+            peer_latencies: peer_latencies.clone(),
+            written: written.clone(),
+            behind: behind.clone(),
+        })
+    }
+
     /// Sends the delta to all other replica slots, in order. The calls leave before this returns.
-    pub(super) fn start_fan_out(
+    /// A stand-in that coordinates keeps the hint itself.
+    pub fn start_fan_out(
         &self,
         replica_slots: &ReplicaSlots,
         delta: Delta,
         under: Under,
         conditional: bool,
     ) -> Box<FanOut> {
-        let view = self.view.load();
+        if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
+            // If the hint cannot be stored, handing off the region delivers the change.
+            let _ = self
+                .core
+                .replica
+                .hints()
+                .keep_own(owner, &delta, self.core.env.now_ms());
+        }
+        let view = self.core.view.load();
         if let Some(term) = under.term.filter(|_| under.exact) {
-            self.note_written(&delta, term);
+            self.written.note(&delta, term);
         }
         // See rule 7 (terms): after a restart this node could otherwise claim the same term again.
         check!(
-            under.term <= Some(self.replica.terms().latest(delta.region.partition)),
+            under.term <= Some(self.core.replica.terms().latest(delta.region.partition)),
             "a write leaves under term {:?}, which this node has not stored",
             under.term
         );
@@ -157,14 +212,15 @@ impl Coordinator {
         let mut pending = SmallVec::new();
         for owner in others().filter(|it| it.stands_in_for.is_none()) {
             if let Request::Apply {
-                conditional: looks, ..
+                conditional: checks,
+                ..
             } = &mut request
             {
                 // Any rival write shares an owner in force with this one. The others may still
                 // hold rows of an earlier ownership, and would report conflicts that are none.
-                *looks = conditional && owner.roles[0] != QuorumRole::Neither;
+                *checks = conditional && owner.roles[0] != QuorumRole::Neither;
             }
-            let expected = if is_small && self.sends_batches_to(&view, owner.node) {
+            let expected = if is_small && self.core.sends_batches_to(&view, owner.node) {
                 Expected::Streamed(self.streams.send(owner.node, &request))
             } else {
                 Expected::Called(self.transfers.call(owner.node, &request))
@@ -176,7 +232,7 @@ impl Coordinator {
             is_large,
             slow,
             conditional,
-            stand_ins_look: conditional && under.stand_ins_look,
+            stand_ins_check: conditional && under.stand_ins_check,
             pending,
             used: replica_slots.iter().map(|it| it.node).collect(),
             replaced: SmallVec::new(),
@@ -188,7 +244,7 @@ impl Coordinator {
             deposed: None,
             conflicts: SmallVec::new(),
         });
-        trace::note(Step::Tells(others().count()));
+        trace::note(Step::Replicates(others().count()));
         for replica_slot in others() {
             if let Some(owner) = replica_slot.stands_in_for {
                 fan_out.keep(self, *replica_slot, owner);
@@ -198,24 +254,21 @@ impl Coordinator {
     }
 
     /// Sends a delta that has committed to all replica slots, and returns the nodes that have it once they meet `need`.
-    pub(in crate::replication) async fn copy_to_quorum(
+    pub async fn copy_to_quorum(
         self: &Arc<Self>,
         delta: Delta,
         need: Need,
     ) -> Result<Nodes, WriteError> {
-        let replica_slots = self.view.load().replica_slots(delta.region);
-        let under = Under {
-            term: None,
-            stand_ins_look: false,
-            exact: false,
-        };
-        let mut fan_out = self.replicate_to_slots(&replica_slots, delta, under, false);
-        fan_out.commit_here(
-            self.replica_slot_here(&replica_slots),
-            self.replica.committer().last(),
+        let replica_slots = self.core.view.load().replica_slots(delta.region);
+        let under = Under::plain(None);
+        let mut fan_out = self.start_fan_out(&replica_slots, delta, under, false);
+        self.commit_here(
+            &mut fan_out,
+            &replica_slots,
+            self.core.replica.committer().last(),
         );
         let copies = match fan_out
-            .await_acks(self, need, Instant::now() + self.timeout)
+            .await_acks(self, need, self.core.call_deadline())
             .await
         {
             FanOutResult::Enough => Ok(fan_out.stored.iter().map(|it| it.node).collect()),
@@ -227,14 +280,14 @@ impl Coordinator {
 
     /// Continues the fan-out after the reply, so that a replica that fails later still gets a
     /// stand-in.
-    pub(in crate::replication) fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
+    pub fn finish_fan_out(self: &Arc<Self>, mut fan_out: Box<FanOut>) {
         fan_out.release_term();
         // What is dropped here, a sync heals.
         if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
-            return self.drop_aside(fan_out);
+            return self.core.drop_aside(fan_out);
         }
         let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
-        let view = self.view.load();
+        let view = self.core.view.load();
         let has_stand_ins = !view.ring.stand_ins_of(fan_out.delta.region).is_empty();
         // How long a call takes, and whether it fails, says something about its peer.
         let is_watched = has_stand_ins || fan_out.pending.iter().any(is_called);
@@ -251,7 +304,7 @@ impl Coordinator {
         let mut context = Context::from_waker(Waker::noop());
         while fan_out.is_only_streamed() {
             match fan_out.poll(&self, false, &mut context) {
-                Polled::Answer(at, said) => fan_out.take(&self, at, said),
+                Polled::Answer(at, ack) => fan_out.take(&self, at, ack),
                 Polled::Timely => {
                     if let Some(receipt) = fan_out.first_receipt() {
                         receipt.then(move || self.follow_once_more(fan_out, entered));
@@ -276,8 +329,8 @@ impl Coordinator {
     }
 
     fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Entered) {
-        self.env.clone().spawn(Box::pin(async move {
-            let deadline = fan_out.began + self.timeout;
+        self.core.env.clone().spawn(Box::pin(async move {
+            let deadline = fan_out.began + self.core.timeout;
             // Nobody waits any more: there is time to wait for replicas that are only slow.
             fan_out.hurried = true;
             while let FanOutResult::Doubted = fan_out.await_acks(&self, Need::MORE, deadline).await
@@ -288,35 +341,71 @@ impl Coordinator {
             drop(entered);
         }));
     }
+
+    /// Marks the fan-out as deposed if this node knows a later term. Call it after the commit: a
+    /// coordinator that got its grant before then may have read the rows without this write.
+    pub fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
+        let known = self.core.replica.terms().latest(region.partition);
+        if known > term {
+            fan_out.depose(known);
+        }
+    }
+
+    /// Sends a delta to the other live owners, without a term and without waiting.
+    pub fn replicate(&self, delta: Delta) {
+        let peers = self.core.view.load().live_holders(delta.region);
+        let request = Request::Apply {
+            delta,
+            term: None,
+            conditional: false,
+            exact: false,
+        };
+        peers
+            .iter()
+            .for_each(|peer| drop(self.transfers.call(*peer, &request)));
+    }
+
+    /// This node's replica slot.
+    fn replica_slot_here(&self, replica_slots: &[ReplicaSlot]) -> ReplicaSlot {
+        let me = self.core.view.load().me;
+        let none = ReplicaSlot {
+            node: me,
+            stands_in_for: None,
+            votes: false,
+            roles: [QuorumRole::Neither; 2],
+        };
+        replica_slots
+            .iter()
+            .copied()
+            .find(|replica_slot| replica_slot.node == me)
+            .unwrap_or(none)
+    }
+
+    /// Adds this node's own commit to a fan-out, where it counts as its replica slot does.
+    pub fn commit_here(&self, fan_out: &mut FanOut, slots: &[ReplicaSlot], ticket: Ticket) {
+        let replica_slot = self.replica_slot_here(slots);
+        let expected = Expected::Committed(ticket, CommitWait::default());
+        fan_out.used.push(replica_slot.node);
+        fan_out.pending.insert(0, (replica_slot, expected));
+    }
 }
 
 impl FanOut {
-    /// This node's own commit, which counts as what its replica slot does.
-    pub(in crate::replication) fn commit_here(
-        &mut self,
-        replica_slot: ReplicaSlot,
-        ticket: Ticket,
-    ) {
-        let expected = Expected::Committed(ticket, CommitWait::default());
-        self.used.push(replica_slot.node);
-        self.pending.insert(0, (replica_slot, expected));
-    }
-
     /// Waits until as many replicas that count have it as are needed, or one reports a later term
     /// or a conflict.
-    pub(in crate::replication) async fn await_acks(
+    pub async fn await_acks(
         &mut self,
-        coordinator: &Coordinator,
+        replicator: &Replicator,
         need: Need,
         mut deadline: Instant,
     ) -> FanOutResult {
-        let (progress, region) = (&coordinator.progress, Some(self.delta.region));
+        let (progress, region) = (&replicator.core.progress, Some(self.delta.region));
         loop {
             if self.deposed.is_some() || !self.conflicts.is_empty() {
                 return FanOutResult::Doubted;
             }
             let enough = need.is_met(self.owners, |side| self.have(side, need.strict));
-            if enough && (need.zones <= 1 || !self.reach_zones(coordinator, need)) {
+            if enough && (need.zones <= 1 || !self.reach_zones(replicator, need)) {
                 return FanOutResult::Enough;
             }
             if self.pending.is_empty() {
@@ -324,30 +413,30 @@ impl FanOut {
             }
             let awaits_commit = self.stored.len() + 1 >= need.replicas;
             let timely = poll_fn(
-                |context| match self.poll(coordinator, awaits_commit, context) {
-                    Polled::Answer(at, said) => Poll::Ready(Some((at, said))),
+                |context| match self.poll(replicator, awaits_commit, context) {
+                    Polled::Answer(at, ack) => Poll::Ready(Some((at, ack))),
                     Polled::Timely => Poll::Pending,
                     Polled::Unwatched => Poll::Ready(None),
                 },
             );
-            if let Some((at, said)) = timely.await {
-                self.take(coordinator, at, said);
+            if let Some((at, ack)) = timely.await {
+                self.take(replicator, at, ack);
                 continue;
             }
             let until = if self.hurried {
                 deadline
             } else {
-                self.late_at(coordinator).min(deadline)
+                self.late_at(replicator).min(deadline)
             };
-            let answer = poll_fn(|context| match self.poll(coordinator, true, context) {
-                Polled::Answer(at, said) => Poll::Ready((at, said)),
+            let answer = poll_fn(|context| match self.poll(replicator, true, context) {
+                Polled::Answer(at, ack) => Poll::Ready((at, ack)),
                 _ => Poll::Pending,
             });
             match Box::pin(timeout_at(until, answer)).await {
-                Ok((at, said)) => self.take(coordinator, at, said),
+                Ok((at, ack)) => self.take(replicator, at, ack),
                 Err(_) if until < deadline => match progress.later(region) {
                     Some(later) if self.is_large => self.late_at = Some(later),
-                    _ => self.hurry(coordinator),
+                    _ => self.hurry(replicator),
                 },
                 Err(_) => match progress.later(region) {
                     Some(later) => deadline = later,
@@ -360,15 +449,15 @@ impl FanOut {
     /// Looks for an answer. This node's commit is only waited for if it `awaits_commit`: a batch of the stream leads it.
     fn poll(
         &mut self,
-        coordinator: &Coordinator,
+        replicator: &Replicator,
         awaits_commit: bool,
         context: &mut Context<'_>,
     ) -> Polled {
-        let (committer, mut polled) = (coordinator.replica.committer(), Polled::Unwatched);
+        let (committer, mut polled) = (replicator.core.replica.committer(), Polled::Unwatched);
         for (at, (_, expected)) in self.pending.iter_mut().enumerate() {
-            let said = match expected {
+            let ack = match expected {
                 Expected::Streamed(receipt) => match receipt.delivery(context.waker()) {
-                    Delivery::Answered(said) => Poll::Ready(said),
+                    Delivery::Answered(ack) => Poll::Ready(ack),
                     Delivery::Timely => {
                         polled = Polled::Timely;
                         Poll::Pending
@@ -384,20 +473,20 @@ impl FanOut {
                 }
                 Expected::Committed(..) => Poll::Pending,
             };
-            if let Poll::Ready(said) = said {
-                return Polled::Answer(at, said);
+            if let Poll::Ready(ack) = ack {
+                return Polled::Answer(at, ack);
             }
         }
         polled
     }
 
-    fn late_at(&mut self, coordinator: &Coordinator) -> Instant {
+    fn late_at(&mut self, replicator: &Replicator) -> Instant {
         let peers = self.pending.iter();
         let peers = peers.filter(|(_, expected)| !matches!(expected, Expected::Committed(..)));
-        let late = peers.map(|(it, _)| coordinator.peer_latencies.give_up_after(it.node));
+        let late = peers.map(|(it, _)| replicator.peer_latencies.give_up_after(it.node));
         let late = late.max().unwrap_or(Duration::ZERO);
         // There must be time left for the stand-in.
-        let most = coordinator.timeout / 2;
+        let most = STAND_IN_AFTER.of(replicator.core.timeout);
         let late = if self.is_large { most } else { late.min(most) };
         *self.late_at.get_or_insert(self.began + late)
     }
@@ -416,16 +505,16 @@ impl FanOut {
 
     /// Whether the delta is in too few zones. If it was sent to no node of a zone, a stand-in there
     /// keeps it for an owner of that zone.
-    fn reach_zones(&mut self, coordinator: &Coordinator, need: Need) -> bool {
-        let view = coordinator.view.load();
+    fn reach_zones(&mut self, replicator: &Replicator, need: Need) -> bool {
+        let view = replicator.core.view.load();
         let region = self.delta.region;
         if need.lacks_zones(&view, region, &self.stored).is_none() {
             return false;
         }
         let pending = self.pending.iter().map(|(replica_slot, _)| replica_slot);
-        let told: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
-        if !need.strict && need.lacks_zones(&view, region, &told).is_some() {
-            let mut reached = view.zones_of(told.iter().map(|replica_slot| replica_slot.node));
+        let sent: SmallVec<[ReplicaSlot; 8]> = self.stored.iter().chain(pending).copied().collect();
+        if !need.strict && need.lacks_zones(&view, region, &sent).is_some() {
+            let mut reached = view.zones_of(sent.iter().map(|replica_slot| replica_slot.node));
             for owner in view
                 .holders(region)
                 .into_iter()
@@ -433,7 +522,7 @@ impl FanOut {
             {
                 let is_free = |node| !self.used.contains(&node);
                 if let Some(replica_slot) = view.stand_in_beside(region, owner, is_free) {
-                    self.keep(coordinator, replica_slot, owner);
+                    self.keep(replicator, replica_slot, owner);
                 }
             }
         }
@@ -441,7 +530,7 @@ impl FanOut {
     }
 
     /// How many replicas that count have stored the delta, on one side of a layout change.
-    pub(in crate::replication) fn have(&self, side: usize, strict: bool) -> usize {
+    pub fn have(&self, side: usize, strict: bool) -> usize {
         self.stored
             .iter()
             .filter(|replica_slot| replica_slot.counts(side, strict))
@@ -449,8 +538,12 @@ impl FanOut {
     }
 
     /// The error if no more replicas store the delta.
-    pub(super) fn shortfall(&self, coordinator: &Coordinator, need: Need) -> WriteError {
-        let lacks = need.lacks_zones(&coordinator.view.load(), self.delta.region, &self.stored);
+    pub(super) fn shortfall(&self, replicator: &Replicator, need: Need) -> WriteError {
+        let lacks = need.lacks_zones(
+            &replicator.core.view.load(),
+            self.delta.region,
+            &self.stored,
+        );
         let (have, need) = (self.have(0, need.strict), need.replicas);
         match lacks {
             Some(zones) => WriteError::FewZoneAcks { have, need, zones },
@@ -491,7 +584,7 @@ impl FanOut {
     }
 
     /// The latest term that a replica named.
-    pub(in crate::replication) fn deposed(&self) -> Option<Term> {
+    pub fn deposed(&self) -> Option<Term> {
         self.deposed
     }
 
@@ -512,39 +605,39 @@ impl FanOut {
     }
 
     /// Sends the delta to a stand-in, as a hint for `owner`.
-    fn keep(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot, owner: NodeId) {
+    fn keep(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
         let request = Request::Keep {
             owner,
             delta: self.delta.clone(),
-            conditional: self.stand_ins_look,
+            conditional: self.stand_ins_check,
         };
-        let call = coordinator.transfers.call(replica_slot.node, &request);
+        let call = replicator.transfers.call(replica_slot.node, &request);
         self.used.push(replica_slot.node);
         self.pending.push((replica_slot, Expected::Called(call)));
     }
 
     /// Takes in the answer of the replica at a place of those that are pending.
-    fn take(&mut self, coordinator: &Coordinator, at: usize, said: Said) {
+    fn take(&mut self, replicator: &Replicator, at: usize, ack: Ack) {
         let (replica_slot, expected) = self.pending.remove(at);
         let node = replica_slot.node;
         check!(
             self.stored.iter().all(|it| it.node != node),
             "node {node} counts twice towards a quorum"
         );
-        if let Ok(Some(Exception::Delayed(number))) = said {
-            let call = coordinator.env.call(node, &Request::Delayed(number));
+        if let Ok(Some(Exception::Delayed(number))) = ack {
+            let call = replicator.core.env.call(node, &Request::Delayed(number));
             return self.pending.push((replica_slot, Expected::Called(call)));
         }
-        if said.is_ok() && matches!(expected, Expected::Called(_)) && !self.is_large {
-            coordinator.peer_latencies.note(node, self.began.elapsed());
+        if ack.is_ok() && matches!(expected, Expected::Called(_)) && !self.is_large {
+            replicator.peer_latencies.note(node, self.began.elapsed());
         }
-        trace::note(match (said, expected) {
+        trace::note(match (ack, expected) {
             (Ok(None), Expected::Committed(..)) => Step::Stored,
             (Ok(None), _) => Step::Has(node, replica_slot.stands_in_for),
             _ => Step::Refused(node),
         });
-        match said {
+        match ack {
             Ok(None) => self.stored.push(replica_slot),
             Ok(Some(Exception::Deposed(term))) => self.depose(term),
             Ok(Some(Exception::Conflict)) => self.conflicts.push(node),
@@ -556,32 +649,32 @@ impl FanOut {
                 // The replica has the delta but does not vote, so it needs a stand-in, unless it
                 // already has one.
                 if replica_slot.votes {
-                    self.replace(coordinator, replica_slot);
+                    self.replace(replicator, replica_slot);
                 }
             }
-            _ => self.replace(coordinator, replica_slot),
+            _ => self.replace(replicator, replica_slot),
         }
     }
 
     /// Each replica that has not answered by now gets a stand-in; if it answers later, so much the
     /// better.
-    fn hurry(&mut self, coordinator: &Coordinator) {
+    fn hurry(&mut self, replicator: &Replicator) {
         self.hurried = true;
-        let me = coordinator.view.load().me;
+        let me = replicator.core.view.load().me;
         let pending = self.pending.iter().map(|(replica_slot, _)| *replica_slot);
         let late: SmallVec<[ReplicaSlot; 4]> = pending.filter(|it| it.node != me).collect();
         for replica_slot in late {
-            self.replace(coordinator, replica_slot);
+            self.replace(replicator, replica_slot);
         }
     }
 
     /// Sends the delta to the next unused stand-in, as a hint for this replica slot's owner.
-    fn replace(&mut self, coordinator: &Coordinator, replica_slot: ReplicaSlot) {
+    fn replace(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot) {
         if self.replaced.contains(&replica_slot.node) {
             return;
         }
         self.replaced.push(replica_slot.node);
-        let view = coordinator.view.load();
+        let view = replicator.core.view.load();
         let stand_ins = view.ring.stand_ins_of(self.delta.region);
         if let Some(node) = stand_ins
             .iter()
@@ -589,7 +682,7 @@ impl FanOut {
             .find(|node| view.counts(*node) && !self.used.contains(node))
         {
             self.keep(
-                coordinator,
+                replicator,
                 replica_slot.taken_by(node),
                 replica_slot.stands_in_for.unwrap_or(replica_slot.node),
             );

@@ -13,7 +13,7 @@
 //! Right after the view has changed, a write that finds too few replicas waits for the next view, a quarter of
 //! `peer-timeout-ms` at most. At other times it is refused at once.
 
-mod change;
+pub(super) mod change;
 pub(super) mod fan_out;
 mod resolve;
 pub(super) mod strict;
@@ -24,26 +24,31 @@ mod write_error;
 use std::fmt::Display;
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant, sleep, timeout_at};
+use tokio::time::{Duration, Instant, timeout_at};
 
-use self::fan_out::{FanOut, FanOutResult, Nodes, Under};
-use self::term::GrantedTerm;
+use self::change::Evaluator;
+use self::fan_out::{FanOut, FanOutResult, Nodes, Replicator, Under};
+use self::strict::Written;
+use self::term::{GrantedTerm, HeldTerms};
 pub use self::write_error::WriteError;
-use super::load::Entered;
+use super::lease::{GivenLeases, HeldLeases};
+use super::load::{Entered, Load};
+use super::pubsub::Publisher;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
-use super::read::Asking;
-use super::repair::sync::CatchUpError;
-use super::route::Onwards;
-use super::scripts::script;
-use super::scripts::transaction;
+use super::read::{Asking, QuorumReader, rows_of};
+use super::repair::sync::{CatchUpError, Syncs};
+use super::route::{Onwards, Router};
+use super::scripts::{script, transaction};
 use super::step::entry;
-use super::step::locks::Mode;
 use super::trace::{self, Step};
 use super::vetted::Vetted;
-use super::{Coordinator, Finished, Started, Task, WriteCommand, former_scripts};
+use super::{CoordinatorCore, Finished, Started, Task, WriteCommand, former_scripts};
 use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region, Term};
+use crate::base::timeouts::replication::{
+    ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
+};
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
@@ -51,14 +56,8 @@ use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::{Call, CommandError};
 use crate::metrics::{self, Acknowledged};
 use crate::model::{Delta, Draft};
-use crate::peer::Request;
 use crate::replica::{Commit, Pinned};
 use crate::resp::Reply;
-
-/// For how many timeouts a write is still followed after its client was told UNKNOWN.
-const GIVEN_UP_FOR: u32 = 10;
-/// How often to look whether a command that waits may go on.
-const PAUSE: Duration = Duration::from_millis(10);
 
 /// A change that is committed here, with its fan-out.
 type Replicated = Commit<Box<FanOut>>;
@@ -74,7 +73,7 @@ pub(super) struct Writing {
     /// Its client was told that the outcome is unknown.
     pub abandoned: bool,
     /// Whether the write was evaluated again after the peers' versions were merged.
-    pub heard: bool,
+    pub reevaluated: bool,
     /// How often it has started over.
     repeats: u32,
     /// Counts the write towards this node's load.
@@ -97,35 +96,84 @@ pub(super) struct Attempt {
     pub fan_out: Box<FanOut>,
 }
 
-impl Coordinator {
+/// Coordinates unfenced writes, and resolves their conflicts.
+pub struct UnfencedWriter {
+    core: Arc<CoordinatorCore>,
+    load: Arc<Load>,
+    behind: Arc<Load>,
+    terms: Arc<HeldTerms>,
+    leases: Arc<HeldLeases>,
+    given_leases: Arc<GivenLeases>,
+    syncs: Arc<Syncs>,
+    written: Arc<Written>,
+    reader: Arc<QuorumReader>,
+    evaluator: Arc<Evaluator>,
+    replicator: Arc<Replicator>,
+    publisher: Arc<Publisher>,
+}
+
+impl UnfencedWriter {
+    #[expect(clippy::too_many_arguments)]
+    pub(super) fn new(
+        core: &Arc<CoordinatorCore>,
+        load: &Arc<Load>,
+        behind: &Arc<Load>,
+        terms: &Arc<HeldTerms>,
+        leases: &Arc<HeldLeases>,
+        given_leases: &Arc<GivenLeases>,
+        syncs: &Arc<Syncs>,
+        written: &Arc<Written>,
+        reader: &Arc<QuorumReader>,
+        evaluator: &Arc<Evaluator>,
+        replicator: &Arc<Replicator>,
+        publisher: &Arc<Publisher>,
+    ) -> Arc<Self> {
+        Arc::new(UnfencedWriter {
+            core: core.clone(),
+            load: load.clone(),
+            behind: behind.clone(),
+            terms: terms.clone(),
+            leases: leases.clone(),
+            given_leases: given_leases.clone(),
+            syncs: syncs.clone(),
+            written: written.clone(),
+            reader: reader.clone(),
+            evaluator: evaluator.clone(),
+            replicator: replicator.clone(),
+            publisher: publisher.clone(),
+        })
+    }
+
     pub(super) fn start_write(
         self: &Arc<Self>,
         view: &ClusterView,
         region: Region,
         task: Task,
         command: WriteCommand,
+        router: impl FnOnce() -> Router,
     ) -> Started {
         // Other owners of the partition coordinate while the region's only owner is not ready, so
         // strict writes need a term even there.
-        let needs_term =
-            || view.ring.owners(region.partition).len() > 1 && self.quorums.write(&task, 1).strict;
+        let needs_term = || {
+            view.ring.owners(region.partition).len() > 1 && self.core.quorums.write(&task, 1).strict
+        };
         if view.is_sole(region) && !needs_term() {
             return self.write_alone(region, &task, command);
         }
         let replica_slots = view.replica_slots(region);
         let owners = view.ring.owner_count(region);
-        let need = self.quorums.write(&task, owners);
-        let slots_filled = self.has_replica_slots(view, &replica_slots, region, need);
+        let need = self.core.quorums.write(&task, owners);
+        let slots_filled = check_slots(view, &replica_slots, region, need);
         if let Err(why) = &slots_filled
-            && !self.is_view_fresh()
+            && !self.core.is_view_fresh()
         {
-            return Started::Done(self.too_few(why));
+            return Started::Done(too_few(why));
         }
         let entered = match self.load.admit(view, &task.args) {
             Ok(entered) => entered,
             Err(overloaded) => return Started::Done(overloaded),
         };
-        let deadline = Instant::now() + self.timeout_for(&task.args);
+        let deadline = Instant::now() + self.core.timeout_for(&task.args);
         let writing = Writing {
             region,
             task,
@@ -133,23 +181,20 @@ impl Coordinator {
             need,
             deadline,
             abandoned: false,
-            heard: false,
+            reevaluated: false,
             repeats: 0,
             _entered: entered,
             _pinned: self.syncs.pin(&[region]),
         };
-        let hears = need.strict
-            && (self.terms.has_unheard(region.partition)
+        let must_read = need.strict
+            && (self.terms.has_unasked_owner(region.partition)
                 || self.has_siblings(region, &writing.task));
         let authoritative = self
             .terms
             .authoritative_in(view, region)
-            .filter(|_| slots_filled.is_ok() && !hears && self.may_give_dots());
+            .filter(|_| slots_filled.is_ok() && !must_read && self.core.may_give_dots());
         let Some(term) = authoritative else {
-            let this = self.clone();
-            return Started::Later(Box::pin(
-                async move { this.write_after_asking(writing).await },
-            ));
+            return Started::Later(Box::pin(self.clone().write_after_asking(writing, router())));
         };
         let this = self.clone();
         match self.evaluate(&writing, &replica_slots, term, |_| Ok(())) {
@@ -157,52 +202,19 @@ impl Coordinator {
                 Started::Replicating(Box::pin(this.conclude(writing, attempt)))
             }
             Ok((_, Some(attempt))) => Started::Later(Box::pin(this.conclude(writing, attempt))),
-            unchanged => this.start_found(view, writing, unchanged.map(|it| it.0), term),
-        }
-    }
-
-    /// Whether enough replicas can be told, and this node may coordinate.
-    pub(super) fn has_replica_slots(
-        &self,
-        view: &ClusterView,
-        replica_slots: &ReplicaSlots,
-        region: Region,
-        need: Need,
-    ) -> Result<(), WriteError> {
-        let live = |side| {
-            replica_slots
-                .iter()
-                .filter(|replica_slot| replica_slot.counts(side, need.strict))
-                .count()
-        };
-        if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
-            return Err(WriteError::NoOwner);
-        }
-        if need.is_met(replica_slots.owners, live) {
-            if need.zones > 1 {
-                match need.lacks_zones(view, region, &view.takers(region, replica_slots)) {
-                    Some(zones) => Err(WriteError::FewZones(zones)),
-                    None => Ok(()),
-                }
-            } else {
-                Ok(())
-            }
-        } else if live(0) < need.replicas {
-            Err(WriteError::FewReachable {
-                have: live(0),
-                need: need.replicas,
-            })
-        } else {
-            Err(WriteError::FewPendingOwners)
+            unchanged => this.start_found(view, writing, unchanged.map(|it| it.0), term, router),
         }
     }
 
     /// Whether enough nodes are in reach to write some key of the first database.
     pub fn reaches_a_write_quorum(&self) -> bool {
-        let (view, db) = (self.view.load(), crate::base::id::Db(0));
+        let (view, db) = (self.core.view.load(), crate::base::id::Db(0));
         view.ring.partitions().iter().any(|partition| {
             let region = Region { db, partition };
-            let need = self.quorums.write_all(db, view.ring.owner_count(region));
+            let need = self
+                .core
+                .quorums
+                .write_all(db, view.ring.owner_count(region));
             let slots = view.replica_slots(region);
             need.is_met(slots.owners, |side| {
                 slots
@@ -218,71 +230,84 @@ impl Coordinator {
         let nobody = None::<fn(Delta, bool)>;
         let reported = |finished| {
             if task.quorum.report {
-                self.reported(finished, region, 1, [self.view.load().me])
+                self.core
+                    .reported(finished, region, 1, [self.core.view.load().me])
             } else {
                 finished
             }
         };
         let mut noted = Noted::default();
-        let change = |call: &Call, draft: &mut Draft| self.change(call, command, draft, &mut noted);
-        let had_failed = self.replica.committer().has_failed();
-        match self.update(region, task, change, nobody) {
+        let change = |call: &Call, draft: &mut Draft| {
+            self.evaluator.change(call, command, draft, &mut noted)
+        };
+        let had_failed = self.core.replica.committer().has_failed();
+        match self.evaluator.update(region, task, change, nobody) {
             Ok((reply, None)) => {
-                self.tell_of(noted);
-                self.once_stored(
+                self.publisher.publish_noted(noted);
+                self.core.once_stored(
                     reported(Finished::done(reply, None)),
                     Some(region),
                     had_failed,
                 )
             }
             Ok((reply, Some(commit))) => {
-                trace::note(Step::Tells(0));
-                self.tell_of(noted);
+                trace::note(Step::Replicates(0));
+                self.publisher.publish_noted(noted);
                 let finished = reported(Finished::done(reply, Some((region, commit.last))));
                 Started::Committed(finished, commit.ticket)
             }
-            Err(error) => self.once_stored(error.into(), Some(region), had_failed),
+            Err(error) => self
+                .core
+                .once_stored(error.into(), Some(region), had_failed),
         }
     }
 
     /// A coordinator that is not authoritative may lack what a quorum has: it claims a term, asks, and only then evaluates.
-    pub(super) async fn write_after_asking(self: Arc<Self>, mut writing: Writing) -> Finished {
+    pub(super) async fn write_after_asking(
+        self: Arc<Self>,
+        mut writing: Writing,
+        router: Router,
+    ) -> Finished {
         writing.task.is_followed = false;
         self.await_dots(writing.deadline).await;
         if let Err(why) = self.await_replica_slots(&writing).await {
-            return self.too_few(why);
+            return too_few(why);
         }
         let has_script = script::is(writing.task.spec) || transaction::has_scripts(&writing.task);
         if has_script {
             self.await_authority(&writing).await;
         }
-        if let Onwards::Elsewhere = self.onwards(writing.region, &writing.task) {
+        if let Onwards::Elsewhere = self.core.onwards(writing.region, &writing.task) {
             // Another coordinator took over, or came back, and nothing is written yet.
-            return self.forward(writing.region, &mut writing.task).await;
+            return router.forward(writing.region, &mut writing.task).await;
         }
         let taking_over = self.take_over(&writing, None, &[]);
         let (term, vetted) = match self
+            .core
             .progress
             .patiently(Some(writing.region), writing.deadline, taking_over)
             .await
         {
             Ok(Ok(taken)) => taken,
-            Ok(Err(why)) => return self.too_few(why),
-            Err(_) => return self.too_few(WriteError::SlowTakeover),
+            Ok(Err(why)) => return too_few(why),
+            Err(_) => return too_few(WriteError::SlowTakeover),
         };
         if has_script && let Err(why) = Box::pin(self.pull_for_script(&writing)).await {
-            return self.too_few(why);
+            return too_few(why);
         }
-        let keys = entry::key_ids(&writing.task);
-        let Some(guard) = entry::lock(&self, keys, Mode::Exclusive, writing.deadline).await else {
+        let Some(guard) = router
+            .lock(writing.region, &writing.task, writing.deadline)
+            .await
+        else {
             return Finished::not_done(entry::LOCKED);
         };
-        self.await_keys(writing.region, || self.key_set(&writing.task))
-            .await;
-        let replica_slots = self.view.load().replica_slots(writing.region);
+
+        let replica_slots = self.core.view.load().replica_slots(writing.region);
         let mut is_vetted = true;
         let check = |draft: &mut Draft| {
-            is_vetted = self.is_vetted(&vetted, &writing.task, |key| draft.stored(key));
+            is_vetted = self
+                .reader
+                .is_vetted(&vetted, &writing.task, |key| draft.stored(key));
             is_vetted
                 .then_some(())
                 .ok_or_else(|| "ERR ask again".into())
@@ -291,61 +316,60 @@ impl Coordinator {
         drop(guard);
         match evaluated {
             Ok((_, Some(attempt))) => self.conclude(writing, attempt).await,
-            Ok((reply, None)) => self.found(writing, Ok(reply), term).await,
-            Err(_) if !is_vetted => self.decide_again(writing).await,
-            Err(error) => self.found(writing, Err(error), term).await,
+            Ok((reply, None)) => self.found(writing, Ok(reply), term, router).await,
+            Err(_) if !is_vetted => self.decide_again(writing, router).await,
+            Err(error) => self.found(writing, Err(error), term, router).await,
         }
-    }
-
-    /// Whether this node's actor is its own beyond doubt.
-    pub(super) fn may_give_dots(&self) -> bool {
-        self.replica.identity().is_proven() && !self.replica.identity().is_doubted()
     }
 
     /// Waits until this node may issue dots and claim terms, leaving a quarter of a timeout before `deadline`.
     /// After a start, or a doubt about the actor, it soon may or sees another coordinator, so a
     /// command waits rather than fails.
     async fn await_dots(&self, deadline: Instant) {
-        let latest = deadline.checked_sub(self.timeout / 4).unwrap_or(deadline);
-        let may_write = || self.may_give_dots() && !self.given_leases.may_have_forgotten();
-        while !may_write() && Instant::now() < latest {
-            sleep(PAUSE).await;
-        }
+        let latest = before(deadline, DOTS_MARGIN.of(self.core.timeout));
+        let may_write = async {
+            self.given_leases.outlast_forgotten().await;
+            self.core.replica.identity().until_trusted().await;
+        };
+        let _ = timeout_at(latest, may_write).await;
     }
 
     /// Too few may be seen only because the view is a moment old: then the next one may show more, or another coordinator.
     async fn await_replica_slots(&self, writing: &Writing) -> Result<(), WriteError> {
         let Writing { region, need, .. } = *writing;
+        let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
         loop {
-            let view = self.view.load_full();
-            let Err(why) = self.has_replica_slots(&view, &view.replica_slots(region), region, need)
-            else {
+            let changed = self.core.standing_changed();
+            let view = self.core.view.load_full();
+            let Err(why) = check_quorum(&view, region, need) else {
                 return Ok(());
             };
-            if let Onwards::Elsewhere = self.onwards(region, &writing.task) {
+            if let Onwards::Elsewhere = self.core.onwards(region, &writing.task) {
                 return Ok(());
             }
-            if !self.is_view_fresh() || Instant::now() + self.timeout / 2 >= writing.deadline {
+            let until = latest.min(self.core.view_fresh_until());
+            if Instant::now() >= until {
                 return Err(why);
             }
-            sleep(PAUSE).await;
+            let _ = timeout_at(until, changed).await;
         }
     }
 
     /// A script's keys are not known in advance, so it waits until the whole partition has been
     /// pulled. If that does not happen in time, a sloppy one runs on the rows that are here.
-    async fn await_authority(self: &Arc<Self>, writing: &Writing) {
-        let latest = writing
-            .deadline
-            .checked_sub(self.timeout / 2)
-            .unwrap_or(writing.deadline);
-        if self.view.load().is_proxy(writing.region) {
+    async fn await_authority(&self, writing: &Writing) {
+        let latest = before(writing.deadline, TAKEOVER_MARGIN.of(self.core.timeout));
+        if self.core.view.load().is_proxy(writing.region) {
             // It never is authoritative here: owners that are not ready have to be asked each time.
             let _ = timeout_at(latest, self.syncs.catch_up(&[writing.region])).await;
             return;
         }
-        while !self.terms.is_authoritative_in(writing.region) && Instant::now() < latest {
-            sleep(PAUSE).await;
+        while Instant::now() < latest {
+            let changed = self.core.standing_changed();
+            if self.terms.is_authoritative_in(writing.region) {
+                return;
+            }
+            let _ = timeout_at(latest, changed).await;
         }
     }
 
@@ -358,15 +382,10 @@ impl Coordinator {
         pulled.unwrap_or(Err(CatchUpError::TooMuch))
     }
 
-    fn too_few(&self, why: impl Display) -> Finished {
-        metrics::WRITE_QUORUM_FAILURES.increment();
-        Finished::not_done(why)
-    }
-
     /// Obtains and returns a term later than `deposed`, and reads the rows from the owners that
     /// granted it and from `also`. In a sloppy quorum any reachable replica will do.
     pub(super) async fn take_over(
-        self: &Arc<Self>,
+        &self,
         writing: &Writing,
         deposed: Option<Term>,
         also: &[NodeId],
@@ -376,7 +395,9 @@ impl Coordinator {
         }
         for tried in 0.. {
             match self.try_to_take_over(writing, also).await {
-                Err(why) if Instant::now() + self.timeout / 8 >= writing.deadline => {
+                Err(why)
+                    if Instant::now() + RETRY_MARGIN.of(self.core.timeout) >= writing.deadline =>
+                {
                     return Err(why);
                 }
                 // A live replica may answer the next time.
@@ -388,22 +409,20 @@ impl Coordinator {
     }
 
     async fn try_to_take_over(
-        self: &Arc<Self>,
+        &self,
         writing: &Writing,
         also: &[NodeId],
     ) -> Result<(Term, Vetted), WriteError> {
         let region = writing.region;
         let strict = writing.need.strict;
         trace::note(Step::Claims(region.partition));
-        let others = self
-            .terms
-            .others_to_hear(region, self.quorums.write_of(region.db).into());
+        let others = self.others_to_read_in(region);
         let granted_term = self
             .terms
             .granted_term(region, others, strict)
             .await
             .ok_or(WriteError::Rival)?;
-        let asking = self.to_hear(&granted_term, others, writing, also);
+        let asking = self.peers_to_read(&granted_term, others, writing, also);
         if strict && asking.candidates.len() < asking.others {
             return Err(WriteError::FewGrants {
                 have: asking.candidates.len(),
@@ -414,9 +433,9 @@ impl Coordinator {
         if strict && !self.terms.binds_pending_owners(region.partition, granted) {
             return Err(WriteError::FewPendingGrants);
         }
-        let rows = self.rows_of(region, &writing.task);
-        let (heard, vetted) = self.hear_and_vet(region, &rows, &asking).await?;
-        if heard.len() >= asking.others {
+        let rows = rows_of(region, &writing.task);
+        let (responders, vetted) = self.reader.merge_from_peers(region, &rows, &asking).await?;
+        if responders.len() >= asking.others {
             if strict && !self.remove_deposed(region, &rows).await? {
                 return Err(WriteError::WritersUnknown);
             }
@@ -426,7 +445,7 @@ impl Coordinator {
         self.terms.let_go(region.partition, granted_term.term);
         if strict {
             Err(WriteError::FewAnswers {
-                have: heard.len(),
+                have: responders.len(),
                 need: asking.others,
             })
         } else {
@@ -436,7 +455,7 @@ impl Coordinator {
 
     /// The replicas to read before a write is evaluated: the owners that granted the term, then, in
     /// a sloppy quorum, the other replica slots.
-    fn to_hear(
+    fn peers_to_read(
         &self,
         granted_term: &GrantedTerm,
         others: usize,
@@ -444,7 +463,7 @@ impl Coordinator {
         also: &[NodeId],
     ) -> Asking {
         let mut candidates: Nodes = also.iter().copied().collect();
-        let view = self.view.load();
+        let view = self.core.view.load();
         let region = writing.region;
         let mut granted = self.terms.live_of(region.partition, granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node) && !also.contains(node));
@@ -465,7 +484,7 @@ impl Coordinator {
         Asking {
             others,
             candidates,
-            timeout: self.timeout / 2,
+            timeout: READ_BEFORE_WRITE.of(self.core.timeout),
             repairs: false,
         }
     }
@@ -481,7 +500,7 @@ impl Coordinator {
     ) -> Result<(Reply, Option<Attempt>), CommandError> {
         let under = Under {
             term: Some(term),
-            stand_ins_look: !writing.need.strict,
+            stand_ins_check: !writing.need.strict,
             exact: self.is_exact(writing),
         };
         let mut noted = Noted::default();
@@ -490,20 +509,23 @@ impl Coordinator {
                 answered: writing.task.idempotency_id.map(former_scripts::tag),
                 ..delta
             };
-            self.replicate_to_slots(replica_slots, delta, under, conditional)
+            self.replicator
+                .start_fan_out(replica_slots, delta, under, conditional)
         };
         let change = |call: &Call, draft: &mut Draft| {
             check(draft)?;
-            let answer = self.unless_damaged(call.spec, || {
-                self.change(call, writing.command, draft, &mut noted)
+            let answer = self.evaluator.unless_damaged(call.spec, || {
+                self.evaluator
+                    .change(call, writing.command, draft, &mut noted)
             });
-            self.mark_removals(draft);
+            self.evaluator.mark_removals(draft);
             trace::note(Step::Evaluated);
             answer
         };
         let (reply, commit) =
-            self.update(writing.region, &writing.task, change, Some(replicate))?;
-        self.tell_of(noted);
+            self.evaluator
+                .update(writing.region, &writing.task, change, Some(replicate))?;
+        self.publisher.publish_noted(noted);
         Ok(self.attempted(writing.region, replica_slots, term, reply, commit))
     }
 
@@ -526,8 +548,9 @@ impl Coordinator {
         else {
             return (reply, None);
         };
-        fan_out.commit_here(self.replica_slot_here(replica_slots), ticket);
-        self.doubt_if_deposed(region, term, &mut fan_out);
+        self.replicator
+            .commit_here(&mut fan_out, replica_slots, ticket);
+        self.replicator.doubt_if_deposed(region, term, &mut fan_out);
         (
             reply.clone(),
             Some(Attempt {
@@ -539,63 +562,6 @@ impl Coordinator {
                 fan_out,
             }),
         )
-    }
-
-    /// Marks the fan-out as deposed if this node knows a later term. Call it after the commit: a
-    /// coordinator that got its grant before then may have read the rows without this write.
-    pub(super) fn doubt_if_deposed(&self, region: Region, term: Term, fan_out: &mut FanOut) {
-        let known = self.replica.terms().latest(region.partition);
-        if known > term {
-            fan_out.depose(known);
-        }
-    }
-
-    /// Sends a delta to the other live owners, without a term and without waiting.
-    pub fn replicate(&self, delta: Delta) {
-        let peers = self.view.load().live_holders(delta.region);
-        let request = Request::Apply {
-            delta,
-            term: None,
-            conditional: false,
-            exact: false,
-        };
-        peers
-            .iter()
-            .for_each(|peer| drop(self.transfers.call(*peer, &request)));
-    }
-
-    /// Tells the replica slots; a stand-in that coordinates keeps the hint itself.
-    pub(super) fn replicate_to_slots(
-        &self,
-        replica_slots: &ReplicaSlots,
-        delta: Delta,
-        under: Under,
-        conditional: bool,
-    ) -> Box<FanOut> {
-        if let Some(owner) = self.replica_slot_here(replica_slots).stands_in_for {
-            // If the hint cannot be stored, handing off the region delivers the change.
-            let _ = self
-                .replica
-                .hints()
-                .keep_own(owner, &delta, self.env.now_ms());
-        }
-        self.start_fan_out(replica_slots, delta, under, conditional)
-    }
-
-    /// This node's replica slot.
-    pub(super) fn replica_slot_here(&self, replica_slots: &[ReplicaSlot]) -> ReplicaSlot {
-        let me = self.view.load().me;
-        let none = ReplicaSlot {
-            node: me,
-            stands_in_for: None,
-            votes: false,
-            roles: [QuorumRole::Neither; 2],
-        };
-        replica_slots
-            .iter()
-            .copied()
-            .find(|replica_slot| replica_slot.node == me)
-            .unwrap_or(none)
     }
 
     /// Answers when enough replicas have the change. The others' acknowledgements are not waited for.
@@ -610,12 +576,12 @@ impl Coordinator {
         for tried in 0.. {
             match attempt
                 .fan_out
-                .await_acks(&self, writing.need, writing.deadline)
+                .await_acks(&self.replicator, writing.need, writing.deadline)
                 .await
             {
                 FanOutResult::Enough => break,
                 FanOutResult::Short => {
-                    let why = attempt.fan_out.shortfall(&self, writing.need);
+                    let why = attempt.fan_out.shortfall(&self.replicator, writing.need);
                     return self.give_up(writing, attempt, why);
                 }
                 FanOutResult::Doubted => {
@@ -640,7 +606,7 @@ impl Coordinator {
         self.note_acknowledged(fan_out.stored());
         let stored = fan_out.stored().iter().copied();
         let finished = self.finished(&writing, reply, Some(last), stored);
-        self.finish_fan_out(fan_out);
+        self.replicator.finish_fan_out(fan_out);
         Finished {
             outcome,
             ..finished
@@ -648,15 +614,9 @@ impl Coordinator {
     }
 
     fn note_acknowledged(&self, stored: &[ReplicaSlot]) {
-        let me = self.view.load().me;
-        for ReplicaSlot {
-            node,
-            stands_in_for,
-            votes,
-            ..
-        } in stored
-        {
-            metrics::acknowledged(match (*node == me, stands_in_for, votes) {
+        let me = self.core.view.load().me;
+        for slot in stored {
+            metrics::acknowledged(match (slot.node == me, slot.stands_in_for, slot.votes) {
                 (_, _, false) => Acknowledged::NonVoting,
                 (true, ..) => Acknowledged::Coordinator,
                 (_, None, _) => Acknowledged::Owner,
@@ -681,14 +641,14 @@ impl Coordinator {
         metrics::UNKNOWN_OUTCOMES.increment();
         let weight = attempt.fan_out.delta().weight().min(COUNTED_FROM);
         if let Some(entered) = self.behind.enter(weight) {
-            let deadline = Instant::now() + self.timeout * GIVEN_UP_FOR;
+            let deadline = Instant::now() + ABANDONED_WRITE.of(self.core.timeout);
             let writing = Writing {
                 deadline,
                 abandoned: true,
                 _entered: entered,
                 ..writing
             };
-            self.env.clone().spawn(Box::pin(async move {
+            self.core.env.clone().spawn(Box::pin(async move {
                 drop(Box::pin(self.conclude(writing, attempt)).await)
             }));
         }
@@ -715,8 +675,59 @@ impl Coordinator {
             .collect();
         if nodes.is_empty() {
             // It changed nothing: this node alone decided so.
-            nodes.push(self.view.load().me);
+            nodes.push(self.core.view.load().me);
         }
-        self.reported(finished, *region, need.replicas, nodes)
+        self.core.reported(finished, *region, need.replicas, nodes)
     }
+}
+
+fn too_few(why: impl Display) -> Finished {
+    metrics::WRITE_QUORUM_FAILURES.increment();
+    Finished::not_done(why)
+}
+
+/// Whether enough replicas can be told, and this node may coordinate.
+fn check_slots(
+    view: &ClusterView,
+    replica_slots: &ReplicaSlots,
+    region: Region,
+    need: Need,
+) -> Result<(), WriteError> {
+    let live = |side| {
+        replica_slots
+            .iter()
+            .filter(|replica_slot| replica_slot.counts(side, need.strict))
+            .count()
+    };
+    if need.strict && !view.owns_region(region) && (live(0) == 0 || !view.is_proxy(region)) {
+        return Err(WriteError::NoOwner);
+    }
+    if need.is_met(replica_slots.owners, live) {
+        if need.zones > 1
+            && let Some(zones) = need.lacks_zones(view, region, &view.takers(region, replica_slots))
+        {
+            return Err(WriteError::FewZones(zones));
+        }
+        Ok(())
+    } else if live(0) < need.replicas {
+        Err(WriteError::FewReachable {
+            have: live(0),
+            need: need.replicas,
+        })
+    } else {
+        Err(WriteError::FewPendingOwners)
+    }
+}
+
+/// Checks that a view has enough replica slots for a write that this node coordinates.
+pub(super) fn check_quorum(
+    view: &ClusterView,
+    region: Region,
+    need: Need,
+) -> Result<(), WriteError> {
+    check_slots(view, &view.replica_slots(region), region, need)
+}
+
+fn before(deadline: Instant, time: Duration) -> Instant {
+    deadline.checked_sub(time).unwrap_or(deadline)
 }

@@ -11,33 +11,29 @@
 //!
 //! What a conditional command wrote and another write replaced meanwhile cannot be judged any more:
 //! the outcome is unknown. Nor can what a removal took away be given back: see
-//! [`Coordinator::judge_taken`].
+//! [`UnfencedWriter::judge_taken`].
 //!
 //! After its timeout a command is never evaluated again. Its write is still followed for a while, and withdrawn if
 //! another coordinator wrote beside it. Terms are compared before and after the rows are read, because a conflict may
 //! be reported before the later term is.
 
-use std::sync::Arc;
-
 use tokio::time::Instant;
 
 use super::fan_out::Under;
-use super::strict::{Gone, Told, remembered};
+use super::strict::{Gone, KnownTerms, remembered};
 use super::write_error::WriteError;
-use super::{Attempt, Replicated, Writing};
+use super::{Attempt, Replicated, UnfencedWriter, Writing};
 use crate::base::id::{Region, Term};
 use crate::causality::counter::share_of;
 use crate::causality::{Dot, Payload, RowChange, Version};
 use crate::cluster::view::ReplicaSlots;
+use crate::commands::CommandError;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::outcome::CommandOutcome;
-use crate::commands::{Call, CommandError};
 use crate::metrics;
 use crate::model::{Delta, Draft, Fault, RowKey, WriteOutcome};
-use crate::replication::Coordinator;
 use crate::replication::pubsub::events::Noted;
-use crate::replication::scripts::script;
-use crate::replication::scripts::transaction;
+use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step};
 use crate::resp::Reply;
 
@@ -56,30 +52,33 @@ enum Judgement {
     Unknown,
 }
 
-impl Coordinator {
+impl UnfencedWriter {
     /// Resolves a conflict before the write's deadline. Large work gets a few more tries, for as long as it makes progress.
     pub(super) async fn resolve_in_time(
-        self: &Arc<Self>,
+        &self,
         writing: &Writing,
         attempt: &mut Attempt,
         tried: u32,
     ) -> Result<(), WriteError> {
         let region = Some(writing.region);
         let has_time = Instant::now() <= writing.deadline
-            || tried < LATE_TRIES && self.progress.later(region).is_some();
+            || tried < LATE_TRIES && self.core.progress.later(region).is_some();
         if !has_time {
             return Err(WriteError::Rival);
         }
         trace::note(Step::ResolvesConflict);
         let resolving = Box::pin(self.resolve_conflict(writing, attempt, tried));
-        let resolved = self.progress.patiently(region, writing.deadline, resolving);
+        let resolved = self
+            .core
+            .progress
+            .patiently(region, writing.deadline, resolving);
         resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
     /// Turns an attempt that met a later term or a conflict into a fresh one. `tried` says how
     /// often that was done.
     async fn resolve_conflict(
-        self: &Arc<Self>,
+        &self,
         writing: &Writing,
         attempt: &mut Attempt,
         tried: u32,
@@ -89,7 +88,7 @@ impl Coordinator {
         let conflicts = attempt.fan_out.conflicts().to_vec();
         // The takeover below waits for a rival's large writes, and the rival's would wait for this one. Without a rival, a
         // successor is to go on waiting.
-        if deposed.is_some() || self.replica.terms().latest(region.partition) != attempt.term {
+        if deposed.is_some() || self.core.replica.terms().latest(region.partition) != attempt.term {
             attempt.fan_out.release_term();
         }
         if deposed.is_some() {
@@ -104,10 +103,11 @@ impl Coordinator {
             // A node that held a term in between may not have answered yet.
             attempt.fan_out.depose(term);
         }
-        let replica_slots = self.view.load().replica_slots(region);
-        let outcome = self
-            .replica
-            .outcome(region, attempt.fan_out.delta(), self.env.now_ms())?;
+        let replica_slots = self.core.view.load().replica_slots(region);
+        let outcome =
+            self.core
+                .replica
+                .outcome(region, attempt.fan_out.delta(), self.core.env.now_ms())?;
         // A superseded write stands under no term. A write with a sibling keeps its original term,
         // since the sibling may have been acknowledged under a later one.
         let stands = outcome == WriteOutcome::Stands
@@ -115,7 +115,7 @@ impl Coordinator {
         let exact = stands && self.is_exact(writing);
         let under = Under {
             term: Some(term),
-            stand_ins_look: false,
+            stand_ins_check: false,
             exact,
         };
         let is_built_on = match wrote_runs(writing, attempt) {
@@ -143,11 +143,12 @@ impl Coordinator {
     pub(super) fn is_exact(&self, writing: &Writing) -> bool {
         let Writing { region, need, .. } = writing;
         let set = self
+            .core
             .view
             .load()
             .ring
             .owner_count(*region)
-            .min(self.quorums.write_of(region.db).into());
+            .min(self.core.quorums.write_of(region.db).into());
         need.strict && need.replicas >= set && !names_its_context(writing)
     }
 
@@ -155,8 +156,8 @@ impl Coordinator {
     /// nobody can tell.
     async fn is_built_on(&self, region: Region, dots: &[Dot], term: Term) -> bool {
         match self.ask_for_terms(region, dots).await {
-            Told::Terms(terms) => terms.iter().any(|later| *later > remembered(term)),
-            Told::Forgotten | Told::TooFew => true,
+            KnownTerms::Terms(terms) => terms.iter().any(|later| *later > remembered(term)),
+            KnownTerms::Forgotten | KnownTerms::TooFew => true,
         }
     }
 
@@ -170,11 +171,8 @@ impl Coordinator {
     ) -> Judgement {
         let delta = attempt.fan_out.delta();
         let conditional = attempt.fan_out.is_conditional();
-        let strict = self.quorums.is_strict(writing.region.db);
-        let went_on = delta
-            .rows
-            .iter()
-            .any(|(_, change)| !change.superseded.is_empty());
+        let strict = self.core.quorums.is_strict(writing.region.db);
+        let went_on = supersedes(delta);
         let gone = self.written.outcome(delta);
         let went_on_for_good =
             attempt.took_sums || delta.rows.iter().any(|(_, change)| removes(change));
@@ -186,12 +184,15 @@ impl Coordinator {
             // is a future owner with a stale row. Any change to the attempt since then came from
             // later commands on this node.
             _ if attempt.fan_out.deposed().is_none()
-                && !self.replica.has_learned_since(writing.region, attempt.last) =>
+                && !self
+                    .core
+                    .replica
+                    .has_learned_since(writing.region, attempt.last) =>
             {
                 Judgement::Stands
             }
             outcome if transaction::is(writing.task.spec) || script::is(writing.task.spec) => {
-                self.judge_transaction(writing, attempt, outcome)
+                judge_transaction(writing, attempt, outcome)
             }
             _ if delta.only_shares() && writing.need.strict && !writing.abandoned => {
                 self.judge_strict_increment(attempt, is_built_on, tried)
@@ -270,7 +271,7 @@ impl Coordinator {
         let mut has_rival = false;
         let mut is_overtaken = false;
         for (row, change) in &delta.rows {
-            let Ok(cell) = self.replica.cell(delta.region, row) else {
+            let Ok(cell) = self.core.replica.cell(delta.region, row) else {
                 return Judgement::Unknown;
             };
             is_overtaken |= change
@@ -292,40 +293,6 @@ impl Coordinator {
             counted.map_or(Judgement::Unknown, Judgement::Replies)
         } else {
             Judgement::Stands
-        }
-    }
-
-    /// A transaction is evaluated again only if it incremented nothing, and either replaced nothing
-    /// or read nothing. Otherwise its increments would count twice, or a second run that differs
-    /// would lose the values that the first replaced. Also, a later coordinator may have deleted
-    /// the values that it read.
-    fn judge_transaction(
-        &self,
-        writing: &Writing,
-        attempt: &Attempt,
-        outcome: WriteOutcome,
-    ) -> Judgement {
-        let delta = attempt.fan_out.delta();
-        let went_on = attempt.took_sums
-            || delta
-                .rows
-                .iter()
-                .any(|(_, change)| !change.superseded.is_empty());
-        let counts = delta
-            .rows
-            .iter()
-            .flat_map(|(_, change)| &change.new)
-            .any(|version| share_of(version).is_some());
-        let conditional = attempt.fan_out.is_conditional();
-        match outcome {
-            WriteOutcome::Stands
-                if !(counts || conditional && attempt.fan_out.deposed().is_some()) =>
-            {
-                Judgement::Stands
-            }
-            WriteOutcome::Contested if !(counts || went_on && conditional) => Judgement::Again,
-            _ if writing.abandoned || !writing.need.strict => Judgement::Stands,
-            _ => Judgement::Unknown,
         }
     }
 
@@ -360,13 +327,13 @@ impl Coordinator {
 
     /// Whether a row holds a version that the removal had not seen.
     fn has_left_something(&self, delta: &Delta) -> bool {
-        let now = self.env.now_ms();
+        let now = self.core.env.now_ms();
         delta
             .rows
             .iter()
             .filter(|(_, change)| removes(change))
             .any(|(row, change)| {
-                let cell = self.replica.cell(delta.region, row);
+                let cell = self.core.replica.cell(delta.region, row);
                 cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
             })
     }
@@ -383,13 +350,14 @@ impl Coordinator {
             .iter()
             .find(|version| matches!(version.payload, Payload::Share(_)))?;
         let (name, then) = share_of(mine)?;
-        let cell = self.replica.cell(delta.region, row).ok()?;
+        let cell = self.core.replica.cell(delta.region, row).ok()?;
         let mut runs = cell.versions().iter().filter_map(share_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
         let shown = self
+            .core
             .replica
-            .view(delta.region, self.env.now_ms(), |view| view.text(&key))
+            .view(delta.region, self.core.env.now_ms(), |view| view.text(&key))
             .ok()??;
         let shown = i128::from(crate::base::num::parse_i64(&shown)?);
         i64::try_from(shown - (now - then.sum)).ok().map(Reply::Int)
@@ -404,13 +372,7 @@ impl Coordinator {
         under: Under,
         reply: Option<Reply>,
     ) -> Attempt {
-        let Attempt {
-            reply: former,
-            last,
-            took_sums,
-            fan_out,
-            ..
-        } = attempt;
+        let fan_out = &attempt.fan_out;
         let term = under.term.unwrap_or(attempt.term);
         let mut delta = fan_out.delta().clone();
         let conditional = fan_out.is_conditional();
@@ -418,27 +380,28 @@ impl Coordinator {
             self.keep_what_is_known(&mut delta);
         }
         let region = delta.region;
-        let mut fan_out = self.replicate_to_slots(replica_slots, delta, under, conditional);
+        let mut fan_out = self
+            .replicator
+            .start_fan_out(replica_slots, delta, under, conditional);
         // It is committed here since long, or will be with what is committed now.
-        fan_out.commit_here(
-            self.replica_slot_here(replica_slots),
-            self.replica.committer().last(),
+        self.replicator.commit_here(
+            &mut fan_out,
+            replica_slots,
+            self.core.replica.committer().last(),
         );
-        self.doubt_if_deposed(region, term, &mut fan_out);
+        self.replicator.doubt_if_deposed(region, term, &mut fan_out);
         Attempt {
-            reply: reply.unwrap_or_else(|| former.clone()),
-            outcome: attempt.outcome,
+            reply: reply.unwrap_or_else(|| attempt.reply.clone()),
             term,
-            last: *last,
-            took_sums: *took_sums,
             fan_out,
+            ..*attempt
         }
     }
 
     /// Marks all other versions in the delta's rows as seen and kept.
     fn keep_what_is_known(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
-            let Ok(cell) = self.replica.cell(delta.region, row) else {
+            let Ok(cell) = self.core.replica.cell(delta.region, row) else {
                 continue;
             };
             let own = |dot: &Dot| change.new.iter().any(|version| version.dot == *dot);
@@ -459,29 +422,31 @@ impl Coordinator {
         term: Term,
     ) -> Result<Attempt, WriteError> {
         let former = attempt.fan_out.delta();
-        let call = Call {
-            spec: writing.task.spec,
-            args: &writing.task.args,
-        };
+        let call = writing.task.call();
         // The first attempt has already published its events.
         let change = |draft: &mut Draft| {
-            let answer = self.change(&call, writing.command, draft, &mut Noted::default());
-            self.mark_removals(draft);
+            let answer =
+                self.evaluator
+                    .change(&call, writing.command, draft, &mut Noted::default());
+            self.evaluator.mark_removals(draft);
             answer
         };
         let under = Under {
             term: Some(term),
-            stand_ins_look: false,
+            stand_ins_check: false,
             exact: self.is_exact(writing),
         };
-        let replicate =
-            |delta, conditional| self.replicate_to_slots(replica_slots, delta, under, conditional);
-        let now = self.env.now_ms();
+        let replicate = |delta, conditional| {
+            self.replicator
+                .start_fan_out(replica_slots, delta, under, conditional)
+        };
+        let now = self.core.env.now_ms();
         let again: Result<_, CommandError> = if writing.abandoned {
             // The client no longer waits, so the command must not take effect now.
             Err(CommandError::from("ERR given up"))
         } else {
-            self.replica
+            self.core
+                .replica
                 .update_again(former.region, now, former, change, Some(replicate))
         };
         let outcome = again
@@ -510,17 +475,15 @@ impl Coordinator {
         term: Term,
         error: CommandError,
     ) -> Result<(Reply, Option<Replicated>), WriteError> {
-        let under = Under {
-            term: Some(term),
-            stand_ins_look: false,
-            exact: false,
+        let under = Under::plain(Some(term));
+        let replicate = |delta, conditional| {
+            self.replicator
+                .start_fan_out(replica_slots, delta, under, conditional)
         };
-        let replicate =
-            |delta, conditional| self.replicate_to_slots(replica_slots, delta, under, conditional);
         let nothing = |_: &mut Draft| Ok::<(), Fault>(());
-        let withdrawn = self.replica.update_again(
+        let withdrawn = self.core.replica.update_again(
             former.region,
-            self.env.now_ms(),
+            self.core.env.now_ms(),
             former,
             nothing,
             Some(replicate),
@@ -578,4 +541,31 @@ fn removes(change: &RowChange) -> bool {
 /// Whether a client's context says what the command replaces: that of DYNAMO PUT and DEL, not of the commands between nodes.
 fn names_its_context(writing: &Writing) -> bool {
     writing.task.spec.has(Mark::NamesContext)
+}
+
+/// A transaction is evaluated again only if it incremented nothing, and either replaced nothing
+/// or read nothing. Otherwise its increments would count twice, or a second run that differs
+/// would lose the values that the first replaced. Also, a later coordinator may have deleted
+/// the values that it read.
+fn judge_transaction(writing: &Writing, attempt: &Attempt, outcome: WriteOutcome) -> Judgement {
+    let delta = attempt.fan_out.delta();
+    let went_on = attempt.took_sums || supersedes(delta);
+    let counts = delta
+        .rows
+        .iter()
+        .flat_map(|(_, change)| &change.new)
+        .any(|version| share_of(version).is_some());
+    let conditional = attempt.fan_out.is_conditional();
+    match outcome {
+        WriteOutcome::Stands if !(counts || conditional && attempt.fan_out.deposed().is_some()) => {
+            Judgement::Stands
+        }
+        WriteOutcome::Contested if !(counts || went_on && conditional) => Judgement::Again,
+        _ if writing.abandoned || !writing.need.strict => Judgement::Stands,
+        _ => Judgement::Unknown,
+    }
+}
+
+fn supersedes(delta: &Delta) -> bool {
+    delta.rows.iter().any(|it| !it.1.superseded.is_empty())
 }

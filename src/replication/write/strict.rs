@@ -15,31 +15,29 @@
 
 use std::cmp::max;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Instant, timeout};
 
+use super::UnfencedWriter;
 use super::fan_out::Nodes;
 use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
+use crate::base::timeouts::replication::{READ_BEFORE_WRITE, REMOVED_VALUES_KEPT};
 use crate::causality::{Clock, Dot, RowChange, Version};
 use crate::model::{Delta, Draft, Fault, RowKey};
 use crate::peer::{Request, Response};
 use crate::replica::Replica;
+use crate::replication::Task;
 use crate::replication::quorum::to_meet_all;
 use crate::replication::read::Asking;
-use crate::replication::{Coordinator, Task};
 
 /// Runs of writes that are remembered of a partition. One coordinator makes one, as long as nothing comes between.
 const REMEMBERED: usize = 64;
 
 /// Intervals of forgotten dots that a region keeps apart. Beyond that it adds at most one for each actor.
 const FORGOTTEN_INTERVALS: usize = 64;
-
-/// For how long an attempt may ask what became of it.
-const LOOKED_FOR: Duration = Duration::from_secs(60);
 
 /// The term of a founder's writes before any term was claimed. It differs from [`Term::NONE`],
 /// which means that no term is known.
@@ -91,7 +89,7 @@ pub(super) enum Gone {
 }
 
 /// What is known of the terms under which some versions were written.
-pub(super) enum Told {
+pub(super) enum KnownTerms {
     /// The latest terms under which they were written or seen.
     Terms(Vec<Term>),
     /// A replica may have forgotten, or an owner was removed.
@@ -133,7 +131,7 @@ impl Written {
         }
     }
 
-    fn note(&self, delta: &Delta, term: Term) {
+    pub(super) fn note(&self, delta: &Delta, term: Term) {
         let Some(place) = self.places.get(usize::from(delta.region.partition.0)) else {
             return;
         };
@@ -174,7 +172,7 @@ impl Written {
 
     fn note_removed(&self, region: Region, row: Bytes, dots: Vec<Dot>) {
         let mut removed = self.removed.lock();
-        removed.retain(|removed| removed.at.elapsed() < LOOKED_FOR);
+        removed.retain(|removed| removed.at.elapsed() < REMOVED_VALUES_KEPT);
         removed.push(Removed {
             region,
             row,
@@ -249,7 +247,7 @@ impl Remembered {
     }
 }
 
-impl Coordinator {
+impl UnfencedWriter {
     /// A strict write was made under `term`, or stands under it.
     pub fn note_written(&self, delta: &Delta, term: Term) {
         self.written.note(delta, term);
@@ -257,7 +255,7 @@ impl Coordinator {
 
     /// This node has pulled these regions in place of an owner, or of its former self, that knew the terms of their writes.
     pub fn note_inherited(&self, regions: impl Fn(Region) -> bool) {
-        self.written.forget(&self.replica, regions);
+        self.written.forget(&self.core.replica, regions);
     }
 
     /// Answers another node that asks under which terms these were written; nothing if this one may have forgotten.
@@ -273,20 +271,20 @@ impl Coordinator {
 
     /// Removes the values of deposed coordinators from keys that have gained siblings. The next
     /// write would do so, but none may come.
-    pub async fn mend_siblings(self: &Arc<Self>) {
-        for (region, row) in self.replica.new_siblings().take() {
-            if self.view.load().coordinator(region.partition) == Some(self.view.load().me)
+    pub async fn repair_siblings(&self) {
+        for (region, row) in self.core.replica.new_siblings().take() {
+            if self.core.view.load().coordinator(region.partition) == Some(self.core.view.load().me)
                 && self.may_be_deposed(region, &row)
-                && !self.mend_row(region, &row).await
+                && !self.repair_row(region, &row).await
             {
-                self.replica.new_siblings().note(region, &row);
+                self.core.replica.new_siblings().note(region, &row);
             }
         }
     }
 
     /// Whether one of a row's values was written by a strict coordinator, as far as this node knows.
     fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
-        let cell = self.replica.cell(region, row).unwrap_or_default();
+        let cell = self.core.replica.cell(region, row).unwrap_or_default();
         let dots: Vec<Dot> = cell.values().map(|version| version.dot).collect();
         let is_known = |dot: &Dot| {
             self.written
@@ -297,8 +295,8 @@ impl Coordinator {
     }
 
     /// Says whether enough others were heard.
-    async fn mend_row(self: &Arc<Self>, region: Region, row: &Bytes) -> bool {
-        let others = self.others_to_hear_of(region);
+    async fn repair_row(&self, region: Region, row: &Bytes) -> bool {
+        let others = self.others_to_read_in(region);
         if self
             .terms
             .granted_term(region, others, true)
@@ -311,15 +309,15 @@ impl Coordinator {
             return false;
         };
         let rows = std::slice::from_ref(row);
-        let timeout = self.timeout / 2;
+        let timeout = READ_BEFORE_WRITE.of(self.core.timeout);
         let asking = Asking {
             others,
             candidates,
             timeout,
             repairs: false,
         };
-        let heard = self.hear_rows(region, rows, &asking).await;
-        heard.is_ok_and(|heard| heard.len() >= others)
+        let responders = self.reader.merge_from_peers(region, rows, &asking).await;
+        responders.is_ok_and(|(responders, _)| responders.len() >= others)
             && self
                 .remove_deposed(region, rows)
                 .await
@@ -327,25 +325,26 @@ impl Coordinator {
     }
 
     /// How many peers must be read to see every acknowledged write.
-    fn others_to_hear_of(&self, region: Region) -> usize {
+    pub(super) fn others_to_read_in(&self, region: Region) -> usize {
         self.terms
-            .others_to_hear(region, self.quorums.write_of(region.db).into())
+            .others_to_read(region, self.core.quorums.write_of(region.db).into())
     }
 
     /// The owners of a region that granted what this node holds; nothing if a later term is known.
     fn granted(&self, region: Region) -> Option<Nodes> {
-        let view = self.view.load_full();
+        let view = self.core.view.load_full();
         let granted_term = self.terms.held(region.partition)?;
         let mut granted = self.terms.live_of(region.partition, &granted_term);
         granted.retain(|node| view.ring.owners_of(region).contains(node));
         Some(granted)
     }
 
-    /// Whether a key of a command has several values: one of them may be for [`Coordinator::remove_deposed`].
+    /// Whether a key of a command has several values: one of them may be for [`UnfencedWriter::remove_deposed`].
     pub(super) fn has_siblings(&self, region: Region, task: &Task) -> bool {
-        let mut keys = self.keys_of(task);
+        let mut keys = task.call().keys();
         keys.any(|key| {
             let cell = self
+                .core
                 .replica
                 .cell(region, &RowKey::head(region.db, key))
                 .unwrap_or_default();
@@ -358,24 +357,24 @@ impl Coordinator {
     /// that could be decided: a write that builds on the wrong sibling would hide an acknowledged
     /// one.
     pub(super) async fn remove_deposed(
-        self: &Arc<Self>,
+        &self,
         region: Region,
         rows: &[Bytes],
     ) -> Result<bool, Fault> {
         for row in rows {
-            let cell = self.replica.cell(region, row)?;
+            let cell = self.core.replica.cell(region, row)?;
             let values: Vec<&Version> = cell.values().collect();
             if values.len() < 2 {
                 continue;
             }
             let dots: Vec<Dot> = values.iter().map(|version| version.dot).collect();
             let terms = match self.ask_for_terms(region, &dots).await {
-                Told::Terms(terms) => terms,
-                Told::Forgotten => {
+                KnownTerms::Terms(terms) => terms,
+                KnownTerms::Forgotten => {
                     tracing::trace!(%region, ?dots, "several values stay, since their terms are unknown");
                     continue;
                 }
-                Told::TooFew => return Ok(false),
+                KnownTerms::TooFew => return Ok(false),
             };
             let latest = terms.iter().copied().max().unwrap_or(Term::NONE);
             tracing::trace!(%region, ?dots, ?terms, "of several values those stay that were written under {latest}");
@@ -394,10 +393,10 @@ impl Coordinator {
                 self.written.note_removed(region, row.clone(), dots);
                 let former = Delta::of_row(region, row.clone(), change);
                 let nothing = |_: &mut Draft| Ok::<(), Fault>(());
-                let replicate = |delta, _| self.replicate(delta);
-                self.replica.update_again(
+                let replicate = |delta, _| self.replicator.replicate(delta);
+                self.core.replica.update_again(
                     region,
-                    self.env.now_ms(),
+                    self.core.env.now_ms(),
                     &former,
                     nothing,
                     Some(replicate),
@@ -409,39 +408,42 @@ impl Coordinator {
 
     /// Asks the owners that granted this node's term under which terms these dots were written, or
     /// seen.
-    pub(super) async fn ask_for_terms(&self, region: Region, dots: &[Dot]) -> Told {
-        let view = self.view.load_full();
+    pub(super) async fn ask_for_terms(&self, region: Region, dots: &[Dot]) -> KnownTerms {
+        let view = self.core.view.load_full();
         if !view
             .holders(region)
             .iter()
             .all(|owner| view.is_member(*owner))
         {
-            return Told::Forgotten;
+            return KnownTerms::Forgotten;
         }
         let own = self.written.of(region, dots);
         let mut forgotten = own.is_none();
         let needed = if forgotten {
-            let write = self.quorums.write_of(region.db).into();
+            let write = self.core.quorums.write_of(region.db).into();
             to_meet_all(view.ring.owner_count(region), write)
         } else {
-            self.others_to_hear_of(region)
+            self.others_to_read_in(region)
         };
         let mut latest = own.unwrap_or_else(|| vec![Term::NONE; dots.len()]);
         let Some(granted) = self.granted(region) else {
             return if forgotten {
-                Told::Forgotten
+                KnownTerms::Forgotten
             } else {
-                Told::TooFew
+                KnownTerms::TooFew
             };
         };
         let request = Request::Written {
             region,
             dots: dots.to_vec(),
         };
-        let asked = granted
-            .iter()
-            .map(|node| timeout(self.timeout / 2, self.env.call(*node, &request)));
-        let mut heard = 0;
+        let asked = granted.iter().map(|node| {
+            timeout(
+                READ_BEFORE_WRITE.of(self.core.timeout),
+                self.core.env.call(*node, &request),
+            )
+        });
+        let mut responders = 0;
         for answer in join_all(asked).await {
             match answer {
                 Ok(Ok(Response::Terms(terms))) if terms.len() == latest.len() => {
@@ -449,18 +451,18 @@ impl Coordinator {
                         .iter_mut()
                         .zip(terms)
                         .for_each(|(latest, (_, known))| *latest = max(*latest, known));
-                    heard += 1;
+                    responders += 1;
                 }
                 Ok(Ok(_)) => forgotten = true,
                 _ => {}
             }
         }
-        if heard >= needed {
-            Told::Terms(latest)
+        if responders >= needed {
+            KnownTerms::Terms(latest)
         } else if forgotten {
-            Told::Forgotten
+            KnownTerms::Forgotten
         } else {
-            Told::TooFew
+            KnownTerms::TooFew
         }
     }
 }

@@ -37,6 +37,7 @@ pub(super) use self::handover::SlowWrite;
 use super::fan_out::Nodes;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
+use crate::base::timeouts::replication::{CLAIM, CLAIM_BACKOFF, CLAIM_GRACE};
 use crate::cluster::ClusterView;
 use crate::metrics;
 use crate::peer::{Request, Response};
@@ -47,10 +48,6 @@ use crate::ring::Ring;
 
 /// How often a claim is tried when other nodes claim first.
 const TRIES: u32 = 4;
-/// What part of a command's timeout owners that are slow to grant may take when enough have.
-const GRACE: u32 = 8;
-/// The back-off when another node claims too. It doubles with each try, and has jitter.
-const STEP_BACK: Duration = Duration::from_millis(5);
 
 /// A term of this node, and the owners that granted it.
 #[derive(Debug, Clone)]
@@ -84,7 +81,7 @@ struct PartitionTerm {
     authoritative: bool,
     caught_up: bool,
     /// Owners that have come up and granted nothing since: they may know a later term.
-    unheard: Nodes,
+    unasked: Nodes,
     /// When the latest of them came up.
     came_up: Option<Instant>,
     /// Writes of this node that its replicas may still be fetching.
@@ -187,6 +184,7 @@ impl HeldTerms {
             place.authoritative |= granted_term.term == term;
             place.caught_up = true;
         });
+        self.core.notify_standing();
     }
 
     /// From now on this node asks before it evaluates: it may have missed something.
@@ -210,7 +208,7 @@ impl HeldTerms {
 
     /// How many other owners of a region must grant a term, and be read from, so that every quorum of `write` replicas is
     /// met: N − W, and one more if this node itself does not count.
-    pub fn others_to_hear(&self, region: Region, write: usize) -> usize {
+    pub fn others_to_read(&self, region: Region, write: usize) -> usize {
         let view = self.core.view.load();
         let owners = view.ring.owner_count(region);
         let owns = view.owns_region(region);
@@ -249,9 +247,9 @@ impl HeldTerms {
     pub fn is_enough(&self, partition: Partition, others: &[NodeId]) -> bool {
         let view = self.core.view.load();
         let mut kinds = self.kinds(&view, partition).into_iter();
-        let is_heard =
+        let has_responded =
             |(region, write)| !view.owns_region(region) || self.is_enough_of(region, write, others);
-        view.owns(partition) && kinds.all(is_heard)
+        view.owns(partition) && kinds.all(has_responded)
     }
 
     /// Whether `others` include enough owners of one region to meet every quorum of `write`.
@@ -261,7 +259,7 @@ impl HeldTerms {
         write: usize,
         others: &[NodeId],
     ) -> bool {
-        self.owners_among(region, others) >= self.others_to_hear(region, write)
+        self.owners_among(region, others) >= self.others_to_read(region, write)
     }
 
     /// Claims terms of partitions that this node is about to catch up on as their coordinator, and
@@ -318,8 +316,8 @@ impl HeldTerms {
                 if let Some(granted_term) = &mut place.granted_term {
                     granted_term.granted.retain(|granter| *granter != node);
                 }
-                if !place.unheard.contains(&node) {
-                    place.unheard.push(node);
+                if !place.unasked.contains(&node) {
+                    place.unasked.push(node);
                 }
             });
         }
@@ -327,13 +325,13 @@ impl HeldTerms {
 
     /// Whether an owner came up and has not been asked to grant the held term. If it names a later
     /// term only after a write, that write's outcome may be unknown.
-    pub(super) fn has_unheard(&self, partition: Partition) -> bool {
+    pub(super) fn has_unasked_owner(&self, partition: Partition) -> bool {
         let came_up_since = |place: &mut PartitionTerm| {
             let asked = place
                 .granted_term
                 .as_ref()
                 .map(|granted_term| granted_term.asked);
-            !place.unheard.is_empty() && place.came_up >= asked
+            !place.unasked.is_empty() && place.came_up >= asked
         };
         self.with(partition, came_up_since).unwrap_or(false)
     }
@@ -358,17 +356,17 @@ impl HeldTerms {
     pub async fn resolve_doubts(&self, partitions: &[Partition]) {
         let mut doubted = Claims::new();
         for partition in partitions {
-            let unheard = self
-                .with(*partition, |place| place.unheard.clone())
+            let unasked = self
+                .with(*partition, |place| place.unasked.clone())
                 .unwrap_or_default();
-            let Some(granted_term) = self.held(*partition).filter(|_| !unheard.is_empty()) else {
+            let Some(granted_term) = self.held(*partition).filter(|_| !unasked.is_empty()) else {
                 continue;
             };
             let view = self.core.view.load();
             for peer in view
                 .live_peers(*partition)
                 .into_iter()
-                .filter(|peer| unheard.contains(peer))
+                .filter(|peer| unasked.contains(peer))
             {
                 if view.counts(peer) {
                     doubted
@@ -393,7 +391,7 @@ impl HeldTerms {
 
     /// The term under which this node coordinates a region, claimed if need be. It may have fewer
     /// than `others` grants, which is enough only for a sloppy quorum. With `strict` every owner
-    /// that answers soon is heard before it is claimed, see [`HeldTerms::has_unheard`].
+    /// that answers soon is heard before it is claimed, see [`HeldTerms::has_unasked_owner`].
     pub(super) async fn granted_term(
         &self,
         region: Region,
@@ -402,7 +400,7 @@ impl HeldTerms {
     ) -> Option<GrantedTerm> {
         let partition = region.partition;
         let grace = if strict {
-            self.core.timeout / GRACE
+            CLAIM_GRACE.of(self.core.timeout)
         } else {
             Duration::ZERO
         };
@@ -410,7 +408,7 @@ impl HeldTerms {
         let _turn = self.turns.get(usize::from(partition.0))?.lock().await;
         for tried in 0..TRIES {
             if let Some(granted_term) = self.held(partition)
-                && !(strict && self.has_unheard(partition))
+                && !(strict && self.has_unasked_owner(partition))
                 && (suffice(&self.live_of(partition, &granted_term))
                     && self.binds_pending_owners(partition, &granted_term.granted)
                     || self.was_asked_for(partition, &granted_term))
@@ -448,7 +446,7 @@ impl HeldTerms {
 
     /// Backs off briefly, so that another node's claim can finish.
     pub(in crate::replication) async fn step_back(&self, tried: u32) {
-        let most = STEP_BACK.as_micros() as u64 * (1 << tried.min(6));
+        let most = CLAIM_BACKOFF.as_micros() as u64 * (1 << tried.min(6));
         sleep(Duration::from_micros(self.core.env.random() % most)).await;
     }
 
@@ -623,7 +621,7 @@ impl HeldTerms {
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
         let mut claimed = Claimed::default();
-        let mut deadline = Instant::now() + self.core.timeout / 2;
+        let mut deadline = Instant::now() + CLAIM.of(self.core.timeout);
         let mut waits = true;
         loop {
             if waits && has_enough(&claimed) {
@@ -678,17 +676,17 @@ impl HeldTerms {
     fn with<T>(
         &self,
         partition: Partition,
-        look: impl FnOnce(&mut PartitionTerm) -> T,
+        access: impl FnOnce(&mut PartitionTerm) -> T,
     ) -> Option<T> {
         self.places
             .get(usize::from(partition.0))
-            .map(|place| look(&mut place.lock()))
+            .map(|place| access(&mut place.lock()))
     }
 }
 
 impl PartitionTerm {
     fn grant(&mut self, term: Term, by: Nodes) {
-        self.unheard.retain(|node| !by.contains(node));
+        self.unasked.retain(|node| !by.contains(node));
         match &mut self.granted_term {
             Some(granted_term) if granted_term.term == term => {
                 by.into_iter().for_each(|node| {

@@ -8,17 +8,19 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::Writing;
 use super::fan_out::Nodes;
 use super::write_error::WriteError;
+use super::{UnfencedWriter, Writing, too_few};
 use crate::base::id::{Region, Term};
+use crate::base::timeouts::replication::READ_BEFORE_WRITE;
 use crate::causality::Dot;
 use crate::cluster::ClusterView;
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::{Answer, CommandError};
 use crate::replication::quorum::Need;
-use crate::replication::read::Asking;
-use crate::replication::{Coordinator, Finished, Started, Task};
+use crate::replication::read::{Asking, rows_of};
+use crate::replication::route::Router;
+use crate::replication::{Finished, Started, Task};
 
 /// A write that has started over this often pauses before each further time: what is in its way may last for a lease's length.
 const REPEATS_AT_ONCE: u32 = 8;
@@ -34,20 +36,21 @@ fn needs_peers(need: Need, answer: &Answer) -> bool {
     is_about_rows && (need.strict || need.replicas > 1)
 }
 
-impl Coordinator {
-    /// Like [`Coordinator::found`], but replies at once where no peer has to be asked.
+impl UnfencedWriter {
+    /// Like [`UnfencedWriter::found`], but replies at once where no peer has to be asked.
     pub(super) fn start_found(
         self: Arc<Self>,
         view: &ClusterView,
         writing: Writing,
         answer: Answer,
         term: Term,
+        router: impl FnOnce() -> Router,
     ) -> Started {
         let Writing { region, need, .. } = writing;
         if !needs_peers(need, &answer) || !need.strict && self.leases.hold_and_renew(view, region) {
             Started::Done(self.answer_unchanged(&writing, answer))
         } else {
-            Started::Later(Box::pin(self.found(writing, answer, term)))
+            Started::Later(Box::pin(self.found(writing, answer, term, router())))
         }
     }
 
@@ -60,6 +63,7 @@ impl Coordinator {
         mut writing: Writing,
         answer: Answer,
         term: Term,
+        router: Router,
     ) -> Finished {
         let Writing { region, need, .. } = writing;
         if !needs_peers(need, &answer) {
@@ -71,14 +75,15 @@ impl Coordinator {
                 return self.answer_unchanged(&writing, answer);
             }
             // Only once: two sloppy coordinators may go on deposing each other.
-            if writing.repeats == 0 && self.replica.terms().latest(region.partition) != term {
-                return self.decide_again(writing).await;
+            if writing.repeats == 0 && self.core.replica.terms().latest(region.partition) != term {
+                return self.decide_again(writing, router).await;
             }
         }
         if let Err(error) = self
+            .core
             .replica
             .committer()
-            .wait(self.replica.submitted(region))
+            .wait(self.core.replica.submitted(region))
             .await
         {
             return Finished::not_done(error);
@@ -91,13 +96,13 @@ impl Coordinator {
         }
         // In this order: a later coordinator then pulls what was found, before it reads under leases.
         if need.strict && !self.is_confirmed(region, term).await {
-            return self.decide_again(writing).await;
+            return self.decide_again(writing, router).await;
         }
         // Evaluate again only once, since concurrent writes change the rows too.
-        if !std::mem::replace(&mut writing.heard, true)
+        if !std::mem::replace(&mut writing.reevaluated, true)
             && self.known_of(region, &writing.task) != before
         {
-            return self.decide_again(writing).await;
+            return self.decide_again(writing, router).await;
         }
         self.answer_unchanged(&writing, answer)
     }
@@ -117,25 +122,25 @@ impl Coordinator {
     pub(super) fn decide_again(
         self: Arc<Self>,
         mut writing: Writing,
+        router: Router,
     ) -> BoxFuture<'static, Finished> {
         Box::pin(async move {
             writing.repeats += 1;
             if let Some(tried) = writing.repeats.checked_sub(REPEATS_AT_ONCE) {
                 if writing.repeats > MAX_REPEATS || Instant::now() >= writing.deadline {
-                    return self.too_few(WriteError::Rival);
+                    return too_few(WriteError::Rival);
                 }
                 self.terms.step_back(tried).await;
             }
-            self.write_after_asking(writing).await
+            self.write_after_asking(writing, router).await
         })
     }
 
     /// What this node knows of a command's keys: their dots, and digests of their other rows.
     fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
-        let cells = self
-            .rows_of(region, task)
+        let cells = rows_of(region, task)
             .into_iter()
-            .map(|row| self.replica.cell(region, &row).unwrap_or_default());
+            .map(|row| self.core.replica.cell(region, &row).unwrap_or_default());
         cells
             .map(|cell| {
                 (
@@ -147,13 +152,13 @@ impl Coordinator {
     }
 
     async fn find_on(
-        self: &Arc<Self>,
+        &self,
         side: usize,
         region: Region,
         need: Need,
         task: &Task,
     ) -> Result<(), Finished> {
-        let view = self.view.load_full();
+        let view = self.core.view.load_full();
         let replica_slots = view.replica_slots(region);
         let replicas = need.asked.min(replica_slots.owners[side]);
         let counting = replica_slots
@@ -162,7 +167,7 @@ impl Coordinator {
             .map(|replica_slot| replica_slot.node);
         let (here, candidates): (Nodes, Nodes) = counting.partition(|node| *node == view.me);
         let have = here.len();
-        let rows = self.rows_of(region, task);
+        let rows = rows_of(region, task);
         let others = if rows.is_empty() {
             0
         } else {
@@ -171,14 +176,14 @@ impl Coordinator {
         let asking = Asking {
             others,
             candidates,
-            timeout: self.timeout / 2,
+            timeout: READ_BEFORE_WRITE.of(self.core.timeout),
             repairs: need.strict,
         };
-        match self.hear_rows(region, &rows, &asking).await {
-            Ok(heard) if heard.len() >= others => Ok(()),
-            Ok(heard) => Err(self.too_few(format!(
+        match self.reader.merge_from_peers(region, &rows, &asking).await {
+            Ok((responders, _)) if responders.len() >= others => Ok(()),
+            Ok((responders, _)) => Err(too_few(format!(
                 "{} of {replicas} replicas answered",
-                have + heard.len()
+                have + responders.len()
             ))),
             Err(fault) => Err(Finished::not_done(fault)),
         }

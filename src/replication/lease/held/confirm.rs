@@ -10,7 +10,7 @@ impl HeldLeases {
     /// that an owner names is adopted.
     pub(in crate::replication) async fn unconfirmed(&self, held: &[(Region, Term)]) -> Vec<Region> {
         let to_ask = |&(region, term): &(Region, Term)| {
-            let others = self.terms.others_to_hear(region, self.write_of(region));
+            let others = self.terms.others_to_read(region, self.write_of(region));
             let is_certain = self.terms.authoritative(region.partition) == Some(term)
                 && (others == 0 || self.hold(region));
             (!is_certain).then_some((region, term, others))

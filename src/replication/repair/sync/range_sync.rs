@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use super::sync::{Brought, SyncError, Syncs};
-use super::throttle::{Work, to_read};
+use super::{Brought, SyncError, Syncs};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
 use crate::peer::{Request, Response};
 use crate::replica::{Comparison, Next, Snapshot, rows_said};
+use crate::replication::repair::throttle::{Work, to_read};
 
 impl Syncs {
     /// Merges what differs in all that is to be compared.

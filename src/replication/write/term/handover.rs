@@ -6,19 +6,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{GRACE, HeldTerms};
+use super::HeldTerms;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
+use crate::base::timeouts::replication::{CLAIM_GRACE, HANDOVER, HANDOVER_POLL};
 use crate::peer::{Request, Response};
-
-/// How soon a former coordinator is asked again.
-const PAUSE: Duration = Duration::from_millis(10);
-/// The longest wait: one that does not know of the change may begin write after write.
-const LONGEST: Duration = Duration::from_secs(300);
 
 /// A write that its replicas may still be fetching, until this is dropped.
 pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
@@ -60,15 +55,15 @@ impl HeldTerms {
 
     async fn await_writes_of(&self, node: NodeId, partitions: Vec<Partition>) {
         let request = Request::Writing(partitions);
-        let (began, time) = (Instant::now(), self.core.timeout / GRACE);
-        while began.elapsed() < LONGEST
+        let (began, time) = (Instant::now(), CLAIM_GRACE.of(self.core.timeout));
+        while began.elapsed() < HANDOVER
             && let Ok(Ok(Response::Terms(busy))) =
                 timeout(time, self.core.env.call(node, &request)).await
             && !busy.is_empty()
         {
             let busy = busy.into_iter().map(|(at, _)| any_region(at));
             self.core.progress.hear(busy);
-            sleep(PAUSE).await;
+            sleep(HANDOVER_POLL).await;
         }
     }
 }

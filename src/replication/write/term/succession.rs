@@ -36,13 +36,13 @@ impl HeldTerms {
     pub async fn recollect(&self, peers: &[NodeId], partitions: &[Partition]) -> bool {
         let ask = |peer| async move { Some((peer, self.learn_from(peer, partitions).await?)) };
         let answers = join_all(peers.iter().copied().map(ask)).await;
-        let told: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
+        let reported: BTreeMap<NodeId, bool> = answers.into_iter().flatten().collect();
         let view = self.core.view.load();
         let is_enough = |owners: &[NodeId], write: usize| {
             let is_awaited = |id: &NodeId| {
-                *id != view.me && view.nodes.contains_key(id) && !told.contains_key(id)
+                *id != view.me && view.nodes.contains_key(id) && !reported.contains_key(id)
             };
-            let informants = owners.iter().filter(|id| told.get(id) == Some(&true));
+            let informants = owners.iter().filter(|id| reported.get(id) == Some(&true));
             !owners.contains(&view.me)
                 || self.core.least_copies(owners.len(), write) >= owners.len()
                 || informants.count() >= write
