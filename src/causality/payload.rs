@@ -53,6 +53,13 @@ impl Payload {
     pub fn data_len(&self) -> usize {
         self.text().map_or(0, Text::weight)
     }
+
+    pub fn is_tombstone(&self) -> bool {
+        matches!(
+            self,
+            Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
+        )
+    }
 }
 
 /// A string, and the base of a counter.

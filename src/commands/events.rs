@@ -17,7 +17,7 @@ use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
-use crate::model::look::kind_of_head;
+use crate::model::read_keys::kind_of_head;
 use crate::model::{Became, Draft, RowKey, Visible};
 
 /// Which events are published, and where to.
@@ -150,7 +150,7 @@ pub fn of(call: &Call, draft: &Draft) -> Vec<Event> {
     if matches!(call.spec.run, Handler::Read(_)) {
         return events;
     }
-    for became in draft.changed_since() {
+    for became in draft.working_set().changed_since() {
         if let Ok(row) = RowKey::decode(became.head.clone()) {
             events.extend(of_key(call, draft.now(), &row, &became));
         }
@@ -172,7 +172,7 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
     if spec.has(Mark::Bookkeeping) {
         !super::stream::has_changed_entries(became)
     } else {
-        became.looks_as_before(now)
+        became.is_unchanged_for_readers(now)
     }
 }
 
@@ -181,7 +181,7 @@ pub fn has_changed_nothing(spec: &Spec, became: &Became, now: u64) -> bool {
 pub fn of_reaping(draft: &Draft) -> Vec<Event> {
     let now = draft.now();
     let mut events = Vec::new();
-    for became in draft.changed_since() {
+    for became in draft.working_set().changed_since() {
         let Ok(row) = RowKey::decode(became.head.clone()) else {
             continue;
         };
@@ -284,7 +284,7 @@ fn of_key(call: &Call, now: u64, row: &RowKey, became: &Became) -> SmallVec<[Eve
                 Some(Events::Expiry) => add(Classes::GENERIC, word(b"persist")),
                 Some(Events::Inner | Events::StoringInner | Events::Fields(_) | Events::Evicts) => {
                 }
-                _ if spec.has(Mark::MayAddNothing) && became.looks_as_before(now) => {}
+                _ if spec.has(Mark::MayAddNothing) && became.is_unchanged_for_readers(now) => {}
                 Some(
                     Events::Writes(_)
                     | Events::WritesList(_)

@@ -21,9 +21,9 @@ use redynamo::commands::scripting::{
 };
 use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
-use redynamo::model::look::{RowPage, kind_of_head};
+use redynamo::model::read_keys::{RowPage, kind_of_head};
 use redynamo::model::{
-    Draft, DraftContext, Fault, Look, RowKey, RowSource, View, reindex, summarize,
+    Draft, DraftContext, Fault, ReadKeys, RowKey, RowSource, View, reindex, summarize,
 };
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;
@@ -255,7 +255,7 @@ impl TestReplica {
         };
         let call = Call { spec, args: &args };
         let events = self.edit(self.session.db, |draft| {
-            draft.save();
+            draft.editor().save();
             run(&call, draft)?;
             Ok(events::of(&call, draft))
         });
@@ -604,7 +604,9 @@ impl TestReplica {
                 draft.put_image(name, image)?;
             }
             draft.end_at(name, holds.text, holds.ends)?;
-            draft.put_exported_elements(name, exported_elements)?;
+            draft
+                .editor()
+                .put_exported_elements(name, exported_elements)?;
             Ok(true)
         })
     }

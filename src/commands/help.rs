@@ -12,7 +12,6 @@ pub const fn spec(container: &'static str, group: Group, since: &'static str) ->
     Spec::new("HELP", "", group, Handler::Node(help))
         .of(container)
         .doc("Lists the subcommands.", since, "O(1)")
-        .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE))
 }
 

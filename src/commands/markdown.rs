@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::core::spec::{Group, Handler, Keys, Spec};
+use super::core::spec::{Group, Handler, Spec};
 use super::docs::commands;
 
 /// The whole document. A test compares it with the one that is checked in.
@@ -79,20 +79,11 @@ fn row(spec: &Spec) -> String {
 }
 
 fn remarks(spec: &Spec) -> String {
-    let mut remarks: Vec<String> = Vec::new();
-    if let Some((since, instead)) = spec.deprecated {
-        // Redis marks arguments with an exclamation mark.
-        let instead = instead.replace("`!", "`");
-        remarks.push(format!("deprecated since {since}: {instead}"));
-    }
-    if several_keys(spec) {
-        remarks.push("in a cluster, atomic only within a slot".to_owned());
-    }
-    remarks.join("; ")
-}
-
-fn several_keys(spec: &Spec) -> bool {
-    matches!(spec.keys, Keys::Range { first, last, .. } if last != first as isize)
+    spec.deprecated
+        .map_or_else(String::new, |(since, instead)| {
+            // Redis marks arguments with an exclamation mark.
+            format!("deprecated since {since}: {}", instead.replace("`!", "`"))
+        })
 }
 
 #[cfg(test)]

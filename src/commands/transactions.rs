@@ -35,7 +35,6 @@ pub static TABLE: &[Spec] = &[
         .flags(CHEAP),
     Spec::new("WATCH", "key [key ...]", Group::Transactions, Handler::Cluster(watch))
         .doc("Lets the next EXEC do nothing if one of the keys has changed by then.", "2.2.0", "O(1) for every key.")
-        .arity(-2)
         .flags(CHEAP)
         .keys(Keys::ALL)
         .access(&[&["RO"]])

@@ -209,7 +209,7 @@ impl Engine {
         let native = native(&lua, &json, &watch, &protocol)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (launch, load_library): (Function, Function) = prelude.call(&native)?;
-        look_every(&lua, &watch, PACE)?;
+        check_every(&lua, &watch, PACE)?;
         lua.set_memory_limit(MEMORY)?;
         let compiled = Cache::with_weighter(500, COMPILED, BySize);
         let many = native.raw_get("many")?;
@@ -310,7 +310,7 @@ impl Engine {
             }
             // By its host, in a call: nothing of ours was interrupted, so the next script may have this interpreter.
             Some(Ending::ByHost) => {
-                if look_every(&self.lua, &self.watch, PACE).is_ok() {
+                if check_every(&self.lua, &self.watch, PACE).is_ok() {
                     self.watch.ended.set(None);
                 }
                 answer
@@ -453,7 +453,7 @@ fn most_memory(lua: &Lua) -> usize {
 }
 
 /// The hook: lets a script go on, or ends it.
-fn look(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
+fn check_limits(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
     if !watch.must_end() {
         lua.set_memory_limit(most_memory(lua))?;
         return Ok(VmState::Continue);
@@ -463,17 +463,17 @@ fn look(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<VmState> {
 }
 
 /// Has the hook called after so many instructions; coroutines that scripts make inherit it.
-fn look_every(lua: &Lua, watch: &Rc<Watch>, instructions: u32) -> mlua::Result<()> {
-    let looking = watch.clone();
+fn check_every(lua: &Lua, watch: &Rc<Watch>, instructions: u32) -> mlua::Result<()> {
+    let watched = watch.clone();
     lua.set_global_hook(
         HookTriggers::new().every_nth_instruction(instructions),
-        move |lua, _| look(lua, &looking),
+        move |lua, _| check_limits(lua, &watched),
     )
 }
 
 /// From now on each instruction fails: a `pcall` in a loop would go on for ever otherwise.
 fn arm(lua: &Lua, watch: &Rc<Watch>) -> mlua::Result<()> {
-    look_every(lua, watch, 1)
+    check_every(lua, watch, 1)
 }
 
 /// What a client is told of a script that failed: what it said, and where.

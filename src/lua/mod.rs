@@ -81,20 +81,20 @@ pub struct ScriptInput<'a> {
 /// Why a function of a library failed.
 enum Failure {
     /// The script is told.
-    Told(Cow<'static, str>),
+    Message(Cow<'static, str>),
     /// The interpreter itself has failed.
     Lua(mlua::Error),
 }
 
 impl From<&'static str> for Failure {
     fn from(text: &'static str) -> Self {
-        Failure::Told(text.into())
+        Failure::Message(text.into())
     }
 }
 
 impl From<String> for Failure {
     fn from(text: String) -> Self {
-        Failure::Told(text.into())
+        Failure::Message(text.into())
     }
 }
 
@@ -125,7 +125,7 @@ fn library(
     let named = format!("to '{name}'");
     let function = lua.create_function(move |lua, args: MultiValue| match call(lua, args) {
         Ok(values) => Ok(MultiValue::from_vec(values)),
-        Err(Failure::Told(text)) => {
+        Err(Failure::Message(text)) => {
             let text = match engine::caller(lua) {
                 Some((source, line)) => format!("{source}:{line}: {text}"),
                 // Called by no text, a function has no name.

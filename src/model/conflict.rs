@@ -53,12 +53,7 @@ impl Delta {
 
     /// What became of what `change` of this delta wrote, now that its row is `cell`.
     pub fn outcome(&self, change: &RowChange, cell: &Cell, now: u64) -> WriteOutcome {
-        let removes = |version: &&Version| {
-            matches!(
-                version.payload,
-                Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
-            )
-        };
+        let removes = |version: &&Version| version.payload.is_tombstone();
         let mut written = change
             .new
             .iter()

@@ -9,11 +9,10 @@ mod expired;
 mod key_changes;
 mod reading;
 mod regions;
-mod removal_dot;
 mod row_edit;
-mod savepoint;
 mod score;
 mod strings;
+mod working_set;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,15 +20,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use self::collections::Collections;
 pub use self::collections::WALKED;
 use self::key_changes::KeyChanges;
-pub use self::regions::RegionChanges;
-use self::regions::{AnyRegion, context_for};
+pub use self::regions::{DraftScope, RegionChanges};
+pub use self::working_set::{Became, RowEditor, WorkingSet};
 use super::delta::Delta;
 use super::image::Image;
-use super::look::Look;
 use super::order;
+use super::read_keys::{Parts, ReadKeys};
 use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
@@ -45,8 +43,6 @@ use crate::causality::{
     Cell, CounterShare, Dot, Expiry, Moment, Payload, RowChange, Stamp, Text, Value, Version,
 };
 use crate::ring::partition::Partitions;
-pub use savepoint::Became;
-use savepoint::Savepoint;
 
 /// The region, time and dot counter that a draft starts from.
 #[derive(Debug, Clone, Copy)]
@@ -96,22 +92,10 @@ impl From<Fault> for IncrError {
 pub struct Draft<'a> {
     row_source: &'a mut dyn RowSource,
     sealer: &'a Sealer,
-    context: DraftContext,
-    any_region: Option<AnyRegion>,
-    rows: SmallVec<[Row; 1]>,
-    /// Where each row is, once there are many.
-    places: BTreeMap<Bytes, usize>,
-    /// By head row, for keys that were read in order after a change.
-    key_changes: BTreeMap<Bytes, KeyChanges>,
-    /// Whether it ever ended a collection by a range tombstone.
-    has_cleared: bool,
-    looked: bool,
+    scope: DraftScope,
+    rows: WorkingSet,
+    has_read: bool,
     names_unissued: bool,
-    /// It took back what a former attempt wrote.
-    withdrew: bool,
-    saved: Option<Savepoint>,
-    /// How often it was saved.
-    saves: u32,
 }
 
 /// A row as the draft has it.
@@ -127,6 +111,15 @@ struct Row {
     collections: Option<Box<Collections>>,
     /// By which save it was kept last, and at which place there.
     kept: Option<(u32, usize)>,
+}
+
+/// What a draft has made of a key's collections.
+#[derive(Clone)]
+struct Collections {
+    /// Rows that were there before the draft are there no more.
+    cleared: bool,
+    /// What there is now, of all kinds.
+    parts: Parts,
 }
 
 /// A row that a draft changed.
@@ -193,24 +186,25 @@ impl<'a> Draft<'a> {
         Draft {
             row_source,
             sealer,
-            context,
-            rows: SmallVec::new(),
-            places: BTreeMap::new(),
-            any_region: None,
-            key_changes: BTreeMap::new(),
-            has_cleared: false,
-            looked: false,
+            scope: DraftScope::new(context),
+            rows: WorkingSet::default(),
+            has_read: false,
             names_unissued: false,
-            withdrew: false,
-            saved: None,
-            saves: 0,
         }
+    }
+
+    pub fn scope(&self) -> &DraftScope {
+        &self.scope
+    }
+
+    pub fn working_set(&self) -> &WorkingSet {
+        &self.rows
     }
 
     /// Whether the command looked at a row before it decided what to do: everything but a plain SET does, and a PUT or
     /// DEL with a client's context, which says what it replaces.
     pub fn is_conditional(&self) -> bool {
-        self.looked
+        self.has_read
     }
 
     /// Whether a client's context named a dot of this actor that it has not given yet: rule 6 (amnesia).
@@ -218,27 +212,15 @@ impl<'a> Draft<'a> {
         self.names_unissued
     }
 
-    /// Takes back what a former attempt at the same command wrote: as if a command that had seen it
-    /// had deleted it. Its increments stay. What it had replaced stays replaced, and is named once
-    /// more for replicas that it has not reached.
-    pub fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
-        self.withdrew = true;
-        for (key, change) in &attempt.rows {
-            let at = self.locate_row(key.clone())?;
-            self.edit_at(at).withdraw(change);
-        }
-        Ok(())
-    }
-
     /// The context that a client gave back for `key`.
     pub fn open_context(&self, key: &[u8], text: &[u8]) -> Result<Context, ContextError> {
-        Context::open(text, self.sealer, self.context.region.db, key)
+        Context::open(text, self.sealer, self.scope.context().region.db, key)
     }
 
     /// The context of having read `key` as the draft has it.
     pub fn seal(&mut self, key: &[u8]) -> Result<String, Fault> {
-        self.looked = true;
-        let (sealer, db) = (self.sealer, self.context.region.db);
+        self.has_read = true;
+        let (sealer, db) = (self.sealer, self.scope.context().region.db);
         let more = !self.known(key)?.parts().is_empty();
         let clear = more.then(|| self.row_source.clock(&self.head_row(key)));
         Ok(Context {
@@ -250,12 +232,12 @@ impl<'a> Draft<'a> {
 
     /// The database that it changes.
     pub fn db(&self) -> Db {
-        self.context.region.db
+        self.scope.context().region.db
     }
 
     /// Wall time of the draft, in milliseconds since the epoch.
     pub fn now(&self) -> u64 {
-        self.context.moment.now
+        self.scope.context().moment.now
     }
 
     /// The settings of streams.
@@ -281,18 +263,13 @@ impl<'a> Draft<'a> {
 
     /// The dot of the next version that is written under `key`: what is named by it shares its name with nothing else.
     pub fn next_dot(&mut self, key: &[u8]) -> Result<Dot, Fault> {
-        let DraftContext { actor, counter, .. } = self.context_of(key)?;
+        let DraftContext { actor, counter, .. } = self.editor().context_of(key)?;
         Ok(Dot::new(actor, counter + 1))
-    }
-
-    /// The actor that issues the draft's dots.
-    pub fn actor(&self) -> ActorId {
-        self.context.actor
     }
 
     /// Whether `key` is there.
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Fault> {
-        self.looked = true;
+        self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
         let text = Visible::of(row.cell.versions(), now).is_some();
@@ -301,7 +278,7 @@ impl<'a> Draft<'a> {
 
     /// When `key` ends; none when it is absent.
     pub fn deadline(&mut self, key: &[u8]) -> Result<Option<Deadline>, Fault> {
-        self.looked = true;
+        self.has_read = true;
         let now = self.now();
         let row = self.row(key)?;
         let text = Visible::of(row.cell.versions(), now).map(|visible| visible.deadline());
@@ -318,7 +295,7 @@ impl<'a> Draft<'a> {
 
     /// The cell of `key` as the draft has it.
     pub fn cell(&mut self, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        self.looked = true;
+        self.has_read = true;
         Ok(self.row(key)?.cell.clone())
     }
 
@@ -330,7 +307,7 @@ impl<'a> Draft<'a> {
 
     /// All that is visible of `key`.
     pub fn image(&mut self, key: &[u8]) -> Result<Option<Image>, Fault> {
-        self.looked = true;
+        self.has_read = true;
         let now = self.now();
         let cell = self.row(key)?.cell.clone();
         Ok(Image::of(&*self.load_cell(cell)?, now))
@@ -343,13 +320,13 @@ impl<'a> Draft<'a> {
 
     /// Like [`Draft::set`], for a text that is whole or open.
     pub fn set_text(&mut self, key: &[u8], data: Text, ttl: Ttl) -> Result<(), Fault> {
-        self.looked |= ttl == Ttl::Keep;
-        let at = self.locate(key)?;
-        let carried = match (ttl, self.rows[at].more) {
+        self.has_read |= ttl == Ttl::Keep;
+        let at = self.editor().locate(key)?;
+        let carried = match (ttl, self.rows.at(at).more) {
             (_, false) => ttl,
             (ttl, true) => self.end_collections(key, ttl)?,
         };
-        self.edit_at(at).set(data, carried);
+        self.rows.edit(at, &mut self.scope).set(data, carried);
         Ok(())
     }
 
@@ -361,7 +338,7 @@ impl<'a> Draft<'a> {
     }
 
     fn amend_text(&mut self, key: &[u8], data: Text) -> Result<(), Fault> {
-        self.looked = true;
+        self.has_read = true;
         if self.row(key)?.more {
             self.end_collections(key, Ttl::Keep)?;
         }
@@ -371,7 +348,7 @@ impl<'a> Draft<'a> {
 
     /// Adds `by` to the integer at `key` (0 if absent) and answers the sum. Concurrent increments elsewhere all count.
     pub fn increment(&mut self, key: &[u8], by: i64) -> Result<i64, IncrError> {
-        self.looked = true;
+        self.has_read = true;
         if self.row(key)?.more {
             self.begin(key, Kind::Text)?;
         }
@@ -380,7 +357,7 @@ impl<'a> Draft<'a> {
 
     /// Removes `key`; says whether it was there.
     pub fn remove(&mut self, key: &[u8]) -> Result<bool, Fault> {
-        self.looked = true;
+        self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {
             return self.remove_all(key);
@@ -394,7 +371,7 @@ impl<'a> Draft<'a> {
 
     /// Gives `key` a deadline, or takes it away; says whether the key is there.
     pub fn expire(&mut self, key: &[u8], deadline: Deadline) -> Result<bool, Fault> {
-        self.looked = true;
+        self.has_read = true;
         if self.row(key)?.more {
             return self.expire_all(key, deadline);
         }
@@ -423,16 +400,16 @@ impl<'a> Draft<'a> {
         deadline: Deadline,
         context: &Context,
     ) -> Result<(), Fault> {
-        self.check_born(key, context)?;
-        self.clear_named(key, context)?;
+        self.check_issued(key, context)?;
+        self.editor().clear_named(key, context)?;
         self.edit(key)?.put_with_context(data, deadline, context);
         Ok(())
     }
 
     /// Removes exactly what `context` names; says whether anything of the key is left to see.
     pub fn remove_with_context(&mut self, key: &[u8], context: &Context) -> Result<bool, Fault> {
-        self.check_born(key, context)?;
-        self.clear_named(key, context)?;
+        self.check_issued(key, context)?;
+        self.editor().clear_named(key, context)?;
         let mut row = self.edit(key)?;
         row.remove_with_context(context);
         if row.row.more {
@@ -444,17 +421,12 @@ impl<'a> Draft<'a> {
     /// Removes what has expired under `key` (its deadline has passed); says whether there was anything. Of fields that ended by
     /// themselves only those go that `may`.
     pub fn reap(&mut self, key: &[u8], may: impl Fn(&Bytes) -> bool) -> Result<bool, Fault> {
-        self.looked = true;
+        self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.reap_collections(key, &may, super::look::PAGE as u64);
+            return self.reap_collections(key, &may, super::read_keys::PAGE as u64);
         }
-        let spent = |version: &Version| {
-            matches!(
-                version.payload,
-                Payload::CounterTombstone(_) | Payload::RangeTombstone(_)
-            )
-        };
+        let spent = |version: &Version| version.payload.is_tombstone();
         if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {
             return Ok(false);
         }
@@ -476,35 +448,30 @@ impl<'a> Draft<'a> {
     /// What changed, and the last counter that was given.
     pub fn finish(self) -> (SmallVec<[Changed; 1]>, u64) {
         if invariant::is_checking() {
-            self.rows.iter().for_each(|row| row.check(&self.context));
+            self.rows
+                .iter()
+                .for_each(|row| row.check(self.scope.context()));
         }
-        let changed = self.rows.into_iter().filter(Row::is_changed);
-        (changed.map(Row::finish).collect(), self.context.counter)
+        let changed = self.rows.into_rows().filter(Row::is_changed);
+        (
+            changed.map(Row::finish).collect(),
+            self.scope.context().counter,
+        )
     }
 
-    fn row(&mut self, key: &[u8]) -> Result<&mut Row, Fault> {
-        let at = self.locate(key)?;
-        Ok(&mut self.rows[at])
+    fn row(&mut self, key: &[u8]) -> Result<&Row, Fault> {
+        let at = self.editor().locate(key)?;
+        Ok(self.rows.at(at))
     }
 
     fn edit(&mut self, key: &[u8]) -> Result<Edit<'_>, Fault> {
-        let at = self.locate(key)?;
-        Ok(self.edit_at(at))
-    }
-
-    fn edit_at(&mut self, at: usize) -> Edit<'_> {
-        self.keep(at);
-        let row = &mut self.rows[at];
-        Edit {
-            context: context_for(&mut self.any_region, &mut self.context, &row.key),
-            row,
-            key_ends: Deadline::Never,
-        }
+        let at = self.editor().locate(key)?;
+        Ok(self.rows.edit(at, &mut self.scope))
     }
 
     /// Refuses a context that knows of this node what this node does not.
-    fn check_born(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
-        let DraftContext { actor, counter, .. } = self.context_of(key)?;
+    fn check_issued(&mut self, key: &[u8], context: &Context) -> Result<(), Fault> {
+        let DraftContext { actor, counter, .. } = self.editor().context_of(key)?;
         let shares = context
             .seen
             .iter()
@@ -520,81 +487,6 @@ impl<'a> Draft<'a> {
             Err(Fault::NoDots(UNISSUED))
         } else {
             Ok(())
-        }
-    }
-
-    /// The place of `key` among the rows, loaded if it was not.
-    fn locate(&mut self, key: &[u8]) -> Result<usize, Fault> {
-        self.locate_row(self.head_row(key))
-    }
-
-    fn locate_row(&mut self, key: Bytes) -> Result<usize, Fault> {
-        if let Some(at) = self.place_of(&key) {
-            return Ok(at);
-        }
-        let cell = self.load(&key)?;
-        Ok(self.place(key, cell))
-    }
-
-    /// Loads a row, unless nothing is there; says whether there is something.
-    fn locate_existing(&mut self, key: &Bytes) -> Result<bool, Fault> {
-        self.looked = true;
-        if let Some(at) = self.place_of(key) {
-            return Ok(!self.rows[at].cell.is_empty());
-        }
-        let cell = self.load(key)?;
-        let exists = !cell.is_empty();
-        if exists {
-            self.place(key.clone(), cell);
-        }
-        Ok(exists)
-    }
-
-    /// A row that the draft does not have yet.
-    fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
-        // What a clearing of this draft hides was never there to what comes after it.
-        if self.is_cleared(key) {
-            Ok(Arc::default())
-        } else {
-            self.enter_region_of(key)?;
-            self.row_source.head(key)
-        }
-    }
-
-    /// Takes in a row that was loaded; answers its place.
-    fn place(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
-        if self.rows.len() >= FEW {
-            if self.places.is_empty() {
-                self.places = self
-                    .rows
-                    .iter()
-                    .enumerate()
-                    .map(|(at, row)| (row.key.clone(), at))
-                    .collect();
-            }
-            self.places.insert(key.clone(), self.rows.len());
-        }
-        let more = cell.summary().is_some();
-        self.rows.push(Row {
-            key,
-            before: cell.clone(),
-            cell,
-            made: SmallVec::new(),
-            superseded: SmallVec::new(),
-            more,
-            collections: None,
-            kept: None,
-        });
-        let at = self.rows.len() - 1;
-        self.mark_stale(at);
-        at
-    }
-
-    fn place_of(&self, key: &Bytes) -> Option<usize> {
-        if self.places.is_empty() {
-            self.rows.iter().position(|row| row.key == *key)
-        } else {
-            self.places.get(key).copied()
         }
     }
 }
@@ -698,7 +590,7 @@ impl Row {
     }
 
     /// Names dots as superseded that need not be here.
-    fn say_superseded(&mut self, dots: impl Iterator<Item = Dot>) {
+    fn mark_superseded(&mut self, dots: impl Iterator<Item = Dot>) {
         for dot in dots {
             if !self.superseded.contains(&dot) {
                 self.superseded.push(dot);

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::look::PAGE;
+use super::read_keys::PAGE;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use super::visible::Visible;

@@ -134,6 +134,13 @@ impl Element {
             .map(|visible| visible.text().whole().clone())
             .unwrap_or_default()
     }
+
+    fn visible((row, cell): (Bytes, Arc<Cell>), held: HeldKind, now: u64) -> Option<Element> {
+        Some(Element {
+            name: RowKey::element_of(&row),
+            cell: seen(cell, held, now)?,
+        })
+    }
 }
 
 /// From where to where a page goes, in the order of elements.
@@ -145,7 +152,11 @@ pub struct Span<'a> {
     pub to: Option<&'a [u8]>,
 }
 
-impl Span<'_> {
+impl<'a> Span<'a> {
+    pub fn new(from: &'a [u8], to: Option<&'a [u8]>) -> Self {
+        Span { from, to }
+    }
+
     /// The first row of a key's that may be in it, and the first that is not.
     fn rows(&self, head: &Bytes, tag: Tag) -> (Bytes, Bytes) {
         let to = self.to.map_or_else(
@@ -200,7 +211,7 @@ impl HeadFacts {
 pub type ExportedElements = (Vec<ExportedElement>, Option<Bytes>);
 
 /// Reading a key's rows. The texts of all but head rows come whole.
-pub trait Look: ReadText {
+pub trait ReadKeys: ReadText {
     /// Wall time, in milliseconds since the epoch.
     fn now(&self) -> u64;
 
@@ -396,12 +407,9 @@ pub trait Look: ReadText {
     ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.rows(&self.head_row(key), tag), self.now());
         let (rows, next) = self.rows(&from, &to, limit)?;
-        let there = rows.into_iter().filter_map(|(row, cell)| {
-            Some(Element {
-                name: RowKey::element_of(&row),
-                cell: seen(cell, held, now)?,
-            })
-        });
+        let there = rows
+            .into_iter()
+            .filter_map(|row| Element::visible(row, held, now));
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
@@ -428,12 +436,9 @@ pub trait Look: ReadText {
     ) -> Result<Elements, Fault> {
         let ((from, to), now) = (span.rows(&self.head_row(key), tag), self.now());
         let (rows, next) = self.rows_back(&from, &to, limit)?;
-        let there = rows.into_iter().filter_map(|(row, cell)| {
-            Some(Element {
-                name: RowKey::element_of(&row),
-                cell: seen(cell, held, now)?,
-            })
-        });
+        let there = rows
+            .into_iter()
+            .filter_map(|row| Element::visible(row, held, now));
         Ok((there.collect(), next.map(|row| RowKey::element_of(&row))))
     }
 
@@ -447,12 +452,7 @@ pub trait Look: ReadText {
         let kin = RowKey::element(&self.head_row(key), held.kind.tag(), b"");
         let now = self.now();
         let known = self.outermost_row(&kin, last)?;
-        Ok(known.and_then(|(row, cell)| {
-            Some(Element {
-                name: RowKey::element_of(&row),
-                cell: seen(cell, held, now)?,
-            })
-        }))
+        Ok(known.and_then(|row| Element::visible(row, held, now)))
     }
 
     /// How many rows of `tag` stand before `name`, be it there or not, of what was opened.
@@ -463,16 +463,7 @@ pub trait Look: ReadText {
         let mut from = Some(Bytes::new());
         let mut rank = 0;
         while let Some(first) = from {
-            let (page, next) = self.page_of(
-                key,
-                held,
-                tag,
-                Span {
-                    from: &first,
-                    to: Some(name),
-                },
-                PAGE,
-            )?;
+            let (page, next) = self.page_of(key, held, tag, Span::new(&first, Some(name)), PAGE)?;
             (from, rank) = (next, rank + page.len() as u64);
         }
         Ok(rank)
@@ -506,16 +497,7 @@ pub trait Look: ReadText {
                 let to = Some(&place[..]).filter(|place| !place.is_empty());
                 self.page_back_of(key, held, tag, Span { from: b"", to }, limit)?
             } else {
-                self.page_of(
-                    key,
-                    held,
-                    tag,
-                    Span {
-                        from: &place,
-                        to: None,
-                    },
-                    limit,
-                )?
+                self.page_of(key, held, tag, Span::new(&place, None), limit)?
             };
             if let Some(element) = usize::try_from(left).ok().and_then(|at| page.get(at)) {
                 return Ok(Some(element.name.clone()));
@@ -584,15 +566,7 @@ pub trait Look: ReadText {
     ) -> Result<(), E> {
         let mut from = Some(Bytes::copy_from_slice(span.from));
         while let Some(first) = from {
-            let (elements, next) = self.page(
-                key,
-                held,
-                Span {
-                    from: &first,
-                    to: span.to,
-                },
-                PAGE,
-            )?;
+            let (elements, next) = self.page(key, held, Span::new(&first, span.to), PAGE)?;
             elements.into_iter().try_for_each(&mut each)?;
             from = next;
         }
@@ -654,16 +628,10 @@ fn elements(
 ) -> impl Iterator<Item = Result<Element, Fault>> + Send {
     let mut has_failed = false;
     let rows = rows.take_while(move |row| !std::mem::replace(&mut has_failed, row.is_err()));
-    rows.filter_map(move |row| match row {
-        Ok((row, cell)) => Some(Ok(Element {
-            name: RowKey::element_of(&row),
-            cell: seen(cell, held, now)?,
-        })),
-        Err(fault) => Some(Err(fault)),
-    })
+    rows.filter_map(move |row| row.map(|row| Element::visible(row, held, now)).transpose())
 }
 
-impl Look for View<'_> {
+impl ReadKeys for View<'_> {
     fn now(&self) -> u64 {
         View::now(self)
     }

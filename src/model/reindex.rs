@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::look::PAGE;
+use super::read_keys::PAGE;
 use super::row::RowKey;
 use super::summarize::{TouchedRow, index_of, indexed_by, without};
 use super::view::{Fault, RowSource};
@@ -24,7 +24,7 @@ pub fn of_key(
     clear: Option<&Clock>,
     touched: &[TouchedRow],
 ) -> Result<Rows, Fault> {
-    let mut anew = Vec::new();
+    let mut rebuilt = Vec::new();
     let changes: BTreeSet<&Bytes> = touched.iter().map(|touched| &touched.row).collect();
     for tag in [Tag::HASH_ENDS, Tag::ZSET_INDEX, Tag::STREAM_PENDING] {
         let mut from = Some(RowKey::element(head, tag, b""));
@@ -33,13 +33,13 @@ pub fn of_key(
             let (rows, next) = row_source.range(&first, &end, PAGE)?;
             for (row, _) in rows {
                 if !indexed_by(head, &row).is_some_and(|element| changes.contains(&element)) {
-                    anew.extend(of_row(row_source, &row, clear)?);
+                    rebuilt.extend(of_row(row_source, &row, clear)?);
                 }
             }
             from = next;
         }
     }
-    Ok(anew)
+    Ok(rebuilt)
 }
 
 /// Rebuilds one index row. Returns nothing if the row is correct or is no index row.

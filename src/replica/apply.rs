@@ -5,6 +5,7 @@
 //!
 //! A dot is searched in its own row only, never in the whole change, which may have a million rows.
 
+mod seen;
 mod several;
 mod storing;
 mod summaries;
@@ -24,8 +25,8 @@ use super::doubt::version_names_unissued;
 use super::hints::NewHint;
 use super::long_work::ROW_BYTES;
 use super::pages::{PageChanges, may_be_paged};
-use super::region::{RegionState, difference, leaf_of, record_key};
-use super::{Applied, Intake, Replica};
+use super::region::{RegionState, difference, leaf_of};
+use super::{Applied, Replica};
 use crate::base::id::Region;
 use crate::base::invariant::{self, check, enforce};
 use crate::base::kind::{Kind, RowRole, Tag};
@@ -34,8 +35,15 @@ use crate::metrics;
 use crate::model::draft::Changed;
 use crate::model::summarize::cleared_by;
 use crate::model::{Delta, Fault, RowKey, RowSource, reindex};
+use crate::replica::cache::row_cache::RowCache;
+use crate::replica::observer::ObserverSlot;
+use crate::replica::region_table::RegionTable;
+use crate::replica::{
+    Arrivals, Hints, Identity, IntakeGate, LongWork, NewSiblings, Pages, RowReader, Taps,
+};
+use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
-use crate::storage::{Change, Space, Ticket};
+use crate::storage::{Change, Committer, Space, Ticket};
 
 /// A row on its way through the apply path.
 pub(super) struct RowUpdate {
@@ -84,7 +92,49 @@ impl ReadyRows {
     }
 }
 
+/// Changes rows, together with the clock, Merkle tree, counts and row cache.
+pub(super) struct ApplyPath<'a> {
+    reader: RowReader<'a>,
+    committer: &'a Committer,
+    partitions: Partitions,
+    hash_seed: u64,
+    regions: &'a RegionTable,
+    long_work: &'a Arc<LongWork>,
+    row_cache: &'a RowCache,
+    pages: &'a Arc<Pages>,
+    identity: &'a Identity,
+    intake: &'a IntakeGate,
+    hints: &'a Hints,
+    taps: &'a Taps,
+    observer: &'a ObserverSlot,
+    arrivals: &'a Arrivals,
+    new_siblings: &'a NewSiblings,
+}
+
 impl Replica {
+    #[inline]
+    pub(super) fn apply_path(&self) -> ApplyPath<'_> {
+        ApplyPath {
+            reader: self.reader(),
+            committer: &self.committer,
+            partitions: self.partitions,
+            hash_seed: self.hash_seed,
+            regions: &self.regions,
+            long_work: &self.long_work,
+            row_cache: &self.row_cache,
+            pages: &self.pages,
+            identity: &self.identity,
+            intake: &self.intake,
+            hints: &self.hints,
+            taps: &self.taps,
+            observer: &self.observer,
+            arrivals: &self.arrivals,
+            new_siblings: &self.new_siblings,
+        }
+    }
+}
+
+impl ApplyPath<'_> {
     /// Commits what a draft changed. The delta has its rows only if it will be replicated;
     /// `fan_out` says so, and whether the change is conditional.
     pub(super) fn commit_draft(
@@ -167,7 +217,7 @@ impl Replica {
             text.replace_pieces(&mut |piece| {
                 state
                     .effort
-                    .spend(piece.len() / ROW_BYTES, &self.long_work)?;
+                    .spend(piece.len() / ROW_BYTES, self.long_work)?;
                 self.pages.to_send(piece)
             })?;
         }
@@ -179,8 +229,11 @@ impl Replica {
         for (row, dot, text) in delta.large_texts() {
             if let Some(base) = text.patch().and_then(|patch| patch.base)
                 && !state.clock.contains(dot)
-                && !self.hides(state, row)?.is_some_and(|it| it.contains(dot))
-                && !self.rows(state).head(row)?.holds(base)
+                && !self
+                    .reader
+                    .hides(state, row)?
+                    .is_some_and(|it| it.contains(dot))
+                && !self.reader.rows(state).head(row)?.holds(base)
             {
                 return Err(Fault::NoBase(row.clone()));
             }
@@ -199,7 +252,7 @@ impl Replica {
     ) -> Result<Applied, Fault> {
         let mut missed_updates = Vec::new();
         let mut conflict = false;
-        state.effort.spend(delta.rows.len(), &self.long_work)?;
+        state.effort.spend(delta.rows.len(), self.long_work)?;
         self.check_bases(state, delta)?;
         if let Some(clear) = &delta.clear {
             self.receive_clear(state, delta.region, clear)?;
@@ -212,7 +265,7 @@ impl Replica {
                 .filter(|dot| !state.clock.contains(*dot)),
         );
         for (row, change) in in_order(&delta.rows) {
-            let before = self.rows(state).head(row)?;
+            let before = self.reader.rows(state).head(row)?;
             let hides = self.hides_within(state, row, &row_update)?;
             let after = changed_by(&before, state, hides.as_ref(), &mut gained, change);
             let stands = after.as_ref().unwrap_or(&before);
@@ -269,7 +322,7 @@ impl Replica {
         theirs: &Cell,
         peer: Known<'_>,
     ) -> Result<Option<Ticket>, Fault> {
-        let before = self.rows(state).head(row)?;
+        let before = self.reader.rows(state).head(row)?;
         state.syncs_in_flight.note_compared(row, peer.clock);
         let mut change = RowChange::default();
         let mine_gone = before
@@ -284,7 +337,7 @@ impl Replica {
                 .cloned(),
         );
         let mut gained = Gained::default();
-        let hides = self.hides(state, row)?;
+        let hides = self.reader.hides(state, row)?;
         let after = changed_by(&before, state, hides.as_ref(), &mut gained, &change);
         if after.is_none() && gained.is_empty() {
             return Ok(None);
@@ -320,7 +373,7 @@ impl Replica {
                 .clone()
                 .any(|version| version_names_unissued(&state, version))
         })?;
-        let before = self.rows(&state).head(row)?;
+        let before = self.reader.rows(&state).head(row)?;
         let mut after = Cell::clone(&before);
         let mut gained = Gained::default();
         for version in versions.filter(|version| !before.holds(version.dot)) {
@@ -338,42 +391,6 @@ impl Replica {
             None,
         )
         .map(drop)
-    }
-
-    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB). With
-    /// `issues_dot` the clear gets a [dot](Delta::dot_of_clear).
-    pub fn clear<S>(
-        &self,
-        region: Region,
-        issues_dot: bool,
-        replicate: impl FnOnce(Delta) -> S,
-    ) -> Result<Option<(Ticket, S)>, Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        let Some(mut state) = self.regions.existing(region) else {
-            return Ok(None);
-        };
-        if state.clock.is_empty() {
-            return Ok(None);
-        }
-        let clear = state.clock.clone();
-        let first = issues_dot.then(|| state.dot(state.counter + 1));
-        if let Some(dot) = first {
-            self.identity.cover(dot.actor, dot.counter)?;
-        }
-        let mut ticket = self.hide(&mut state, region, &clear)?;
-        state.reset_derived();
-        if let Some(dot) = first {
-            (_, ticket) =
-                self.commit_draft(&mut state, region, SmallVec::new(), dot.counter, None)?;
-        }
-        Ok(Some((
-            ticket,
-            replicate(Delta {
-                clear: Some(clear),
-                first,
-                ..Delta::new(region)
-            }),
-        )))
     }
 
     /// Takes over a peer's clear. Counts and digest are zero at once only if nothing here lies outside of it (see
@@ -402,35 +419,15 @@ impl Replica {
         Ok(())
     }
 
-    /// Stores the region's whole record, in order with its rows.
-    pub(super) fn write_record(
-        &self,
-        state: &mut RegionState,
-        region: Region,
-    ) -> Result<Ticket, Fault> {
-        // Half of a reservation's work may be stored, and would be missing from this record.
-        check!(
-            state.fence.is_none(),
-            "{region} is recorded during a reservation"
-        );
-        check!(
-            state.clock.highest(state.dot(0).actor) <= state.counter,
-            "the clock of {region} has own dots that were not issued"
-        );
-        let record = Change::put(Space::Clocks, record_key(region), state.record());
-        let ticket = self.intake.submit([record], &[])?;
-        (state.noted, state.last) = (false, ticket);
-        Ok(ticket)
-    }
-
-    fn hide(
+    pub(super) fn hide(
         &self,
         state: &mut RegionState,
         region: Region,
         clear: &Clock,
     ) -> Result<Ticket, Fault> {
         self.observer.note_region(region);
-        self.taps.note_clear(region, || self.stored_rows(region));
+        self.taps
+            .note_clear(region, || self.reader.stored_rows(region));
         let mut all = state.clear.clone().unwrap_or_default();
         all.join(clear);
         state.syncs_in_flight.note_gone(clear);
@@ -440,7 +437,7 @@ impl Replica {
         Ok(ticket)
     }
 
-    pub(super) fn row_update(
+    fn row_update(
         &self,
         region: Region,
         row: Bytes,
@@ -478,7 +475,7 @@ impl Replica {
         row: &Bytes,
         row_update: &[RowUpdate],
     ) -> Result<Option<Clock>, Fault> {
-        let mut hides = self.hides(state, row)?;
+        let mut hides = self.reader.hides(state, row)?;
         if row_update.is_empty() || RowKey::is_head(row) {
             return Ok(hides);
         }
@@ -497,7 +494,7 @@ impl Replica {
     }
 
     /// The apply path.
-    pub(super) fn pass(
+    fn pass(
         &self,
         state: &mut RegionState,
         region: Region,
@@ -528,7 +525,7 @@ impl Replica {
         self.observer.note_rows(region, &row_update);
         if self.taps.any() {
             self.taps
-                .note_rows(&mut self.rows(state), region, &row_update);
+                .note_rows(&mut self.reader.rows(state), region, &row_update);
         }
         if !state.syncs_in_flight.is_empty() {
             state
@@ -618,7 +615,10 @@ impl Replica {
             self.cache_element(state, row, ticket);
         }
         if !moved.is_empty() {
-            state.ranks.borrow_mut().apply(&mut self.rows(state), moved);
+            state
+                .ranks
+                .borrow_mut()
+                .apply(&mut self.reader.rows(state), moved);
         }
         state.noted |= !gained.is_empty();
         if gained.iter().any(|dot| Some(dot.actor) != state.actor) {
@@ -633,13 +633,14 @@ impl Replica {
     fn rescan(&self, state: &mut RegionState, region: Region) -> Result<(), Fault> {
         state.reset_derived();
         let mut fault = None;
-        for row in self.stored_rows(region)? {
-            match self.rows(state).head(&row) {
+        for row in self.reader.stored_rows(region)? {
+            match self.reader.rows(state).head(&row) {
                 Ok(cell) => self.take_in(state, &row, &cell),
                 Err(error) => fault = Some(error),
             }
-            let anew = reindex::of_row(&mut self.rows(state), &row, None);
-            anew.and_then(|rows| self.store_rows(state, rows))
+            let rebuilt = reindex::of_row(&mut self.reader.rows(state), &row, None);
+            rebuilt
+                .and_then(|rows| self.store_rows(state, rows))
                 .unwrap_or_else(|error| fault = Some(error));
         }
         fault.map_or(Ok(()), Err)
@@ -660,6 +661,19 @@ impl Replica {
         );
         state.count(token, &Cell::default(), cell);
         state.size.count_head(row, &Cell::default(), cell);
+    }
+
+    /// Stores a row in another form. The region gains no dot, so peers see no change.
+    pub(super) fn rewrite_row(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+        row: Bytes,
+        (before, after): (Arc<Cell>, Arc<Cell>),
+    ) -> Result<(), Fault> {
+        let update = self.row_update(region, row, before, after)?;
+        self.pass(state, region, [update].into(), Gained::new(), None)
+            .map(drop)
     }
 }
 
@@ -694,17 +708,9 @@ type Others = SmallVec<[(Bytes, Arc<Cell>); 2]>;
 
 /// Orders head rows first, so that their clears apply before the elements of the same delta.
 fn in_order(rows: &[(Bytes, RowChange)]) -> impl Iterator<Item = &(Bytes, RowChange)> {
-    let mut heads = rows;
-    let mut others = &rows[..0];
-    if rows.len() > 1 && rows.iter().any(|(row, _)| !RowKey::is_head(row)) {
-        others = rows;
-        heads = rows;
-    }
-    let split = !others.is_empty();
-    let heads = heads
-        .iter()
-        .filter(move |(row, _)| !split || RowKey::is_head(row));
-    heads.chain(others.iter().filter(|(row, _)| !RowKey::is_head(row)))
+    let is_head = move |(row, _): &&(Bytes, RowChange)| rows.len() == 1 || RowKey::is_head(row);
+    let others = rows.iter().filter(move |row| !is_head(row));
+    rows.iter().filter(is_head).chain(others)
 }
 
 /// Up to this many rows are searched linearly instead of sorted.

@@ -11,13 +11,14 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::cache::row_cache::decode;
-use super::region::{Audited, RegionState, Tally, row_hash, span};
+use super::region::{Audited, RegionState, Tally, row_hash};
 use crate::base::id::Region;
 use crate::base::invariant::check;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, KeySummary, KindSummary};
 use crate::model::summarize::{count_row, index_of};
 use crate::model::{Fault, RowKey};
+use crate::replica::read::row_bounds;
 use crate::storage::{Space, Ticket};
 
 /// A turn ends after this many rows, and leaves out a region that has more.
@@ -66,18 +67,16 @@ impl Replica {
 
     /// The stored rows of a region, unless they are too many. Adds their number to `read`.
     fn read_back(&self, region: Region, read: &mut usize) -> Result<Option<Rows>, Fault> {
-        let (first, width) = span(self.partitions, region.partition);
-        let [from, to] = [first, first + width].map(|token| RowKey::bound(region.db, token));
+        let [from, to] = row_bounds(self.partitions, region);
         let (mut rows, mut weight) = (Vec::new(), 0);
-        let visited = self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
+        self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
             weight += 1 + raw.len() / BYTES_PER_ROW;
             if weight > MOST_ROWS {
                 return ControlFlow::Break(());
             }
             rows.push(decode(raw).map(|cell| (Bytes::copy_from_slice(row), cell)));
             ControlFlow::Continue(())
-        });
-        visited.map_err(|error| Fault::Store(error.to_string()))?;
+        })?;
         *read += weight.max(1);
         (weight <= MOST_ROWS)
             .then(|| rows.into_iter().collect())
@@ -93,7 +92,7 @@ impl Replica {
                     "{dot} is stored in {region}, and is not in its clock"
                 );
             }
-            self.take_in(&mut derived, row, cell);
+            self.apply_path().take_in(&mut derived, row, cell);
             derived.size.count_element(row, &Cell::default(), cell);
         }
         // See rule 9 (digests).

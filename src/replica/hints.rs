@@ -182,7 +182,7 @@ impl Hints {
                 }
             },
         );
-        visited.map_err(|error| Fault::Store(error.to_string()))?;
+        visited?;
         odd.map_or(Ok(hints), Err)
     }
 

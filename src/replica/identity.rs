@@ -81,7 +81,7 @@ pub struct Circumstances {
 
 /// One actor's time on this node.
 #[derive(Debug)]
-pub struct ActorLife {
+pub struct ActorIncarnation {
     /// The issuer of this node's dots.
     pub actor: ActorId,
     /// Counters go on after this, in every region.
@@ -99,7 +99,7 @@ pub struct ActorLife {
 /// The issuer of this node's dots.
 pub struct Identity {
     store: Arc<dyn Store>,
-    life: ArcSwap<ActorLife>,
+    incarnation: ArcSwap<ActorIncarnation>,
     fingerprint: Fingerprint,
     boot: u128,
     continued: bool,
@@ -143,7 +143,7 @@ impl Identity {
         let skipped = known
             .filter(|mark| !mark.clean)
             .map_or((1, 0), |mark| (mark.ceiling.saturating_add(1), floor));
-        let life = ActorLife {
+        let incarnation = ActorIncarnation {
             actor,
             floor,
             skipped,
@@ -154,7 +154,7 @@ impl Identity {
         };
         let identity = Identity {
             store,
-            life: ArcSwap::from_pointee(life),
+            incarnation: ArcSwap::from_pointee(incarnation),
             fingerprint,
             boot,
             continued: known.is_some(),
@@ -167,13 +167,13 @@ impl Identity {
     }
 
     /// The life that gives dots now.
-    pub(super) fn life(&self) -> Guard<Arc<ActorLife>> {
-        self.life.load()
+    pub(super) fn incarnation(&self) -> Guard<Arc<ActorIncarnation>> {
+        self.incarnation.load()
     }
 
     /// This node's actor id.
     pub fn actor(&self) -> ActorId {
-        self.life().actor
+        self.incarnation().actor
     }
 
     /// Whether the actor that the node started with is that of a former life.
@@ -185,56 +185,56 @@ impl Identity {
     /// Such a node counts in no quorum until it has caught up and [`Identity::recovered`] was
     /// called.
     pub fn is_amnesiac(&self) -> bool {
-        self.amnesiac.load(Ordering::Acquire) || self.life().doubted.load(Ordering::Acquire)
+        self.amnesiac.load(Ordering::Acquire) || self.incarnation().doubted.load(Ordering::Acquire)
     }
 
     /// Whether the actor is new, or enough peers have confirmed that they know no unissued dot of
     /// it. Until then no dots are issued.
     pub fn is_proven(&self) -> bool {
-        self.life().proven.load(Ordering::Acquire)
+        self.incarnation().proven.load(Ordering::Acquire)
     }
 
     /// Whether a peer or client has named a dot that the actor has not issued. From then on no dots
     /// are issued until [`Identity::take_actor`].
     pub fn is_doubted(&self) -> bool {
-        self.life().doubted.load(Ordering::Acquire)
+        self.incarnation().doubted.load(Ordering::Acquire)
     }
 
     /// Marks the actor as proven: enough peers were synced with and none knew more of it, or the
     /// node has no peers.
     pub fn prove(&self) {
-        self.life().proven.store(true, Ordering::Release);
+        self.incarnation().proven.store(true, Ordering::Release);
     }
 
     /// Records that an unissued dot of `actor` was named. Returns whether this newly puts the
     /// current actor in doubt.
     pub(super) fn doubt(&self, actor: ActorId) -> bool {
-        let life = self.life();
-        life.actor == actor && !life.doubted.swap(true, Ordering::AcqRel)
+        let incarnation = self.incarnation();
+        incarnation.actor == actor && !incarnation.doubted.swap(true, Ordering::AcqRel)
     }
 
     /// The counter up to which the lease on disk allows dots.
     pub(super) fn ceiling(&self) -> u64 {
-        self.life().ceiling.load(Ordering::Acquire)
+        self.incarnation().ceiling.load(Ordering::Acquire)
     }
 
     /// Refuses dots that `actor` may not give.
     pub(super) fn cover(&self, actor: ActorId, counter: u64) -> Result<(), Fault> {
-        let life = self.life();
-        if life.actor != actor {
+        let incarnation = self.incarnation();
+        if incarnation.actor != actor {
             return Err(Fault::NoDots("this node is taking a new actor"));
         }
-        if life.doubted.load(Ordering::Acquire) {
+        if incarnation.doubted.load(Ordering::Acquire) {
             return Err(Fault::NoDots(
                 "somebody knows a change of this node that its disk does not have",
             ));
         }
-        if !life.proven.load(Ordering::Acquire) {
+        if !incarnation.proven.load(Ordering::Acquire) {
             return Err(Fault::NoDots(
                 "the others have not been asked yet what they know of this node",
             ));
         }
-        if counter <= life.ceiling.load(Ordering::Acquire) {
+        if counter <= incarnation.ceiling.load(Ordering::Acquire) {
             Ok(())
         } else {
             Err(Fault::NoDots("the lease is being renewed"))
@@ -244,7 +244,7 @@ impl Identity {
     /// Extends the lease when `highest`, the farthest that any region has counted, comes near its end. Blocks on the
     /// disk.
     pub(super) fn renew(&self, highest: u64) -> Result<(), StoreError> {
-        let ceiling = self.life().ceiling.load(Ordering::Acquire);
+        let ceiling = self.incarnation().ceiling.load(Ordering::Acquire);
         let near = highest.saturating_add(LEASE / 2) > ceiling;
         if near {
             self.raise(highest.max(ceiling).saturating_add(LEASE))
@@ -258,9 +258,9 @@ impl Identity {
     /// Blocks on the disk.
     pub fn take_actor(&self, fresh: ActorId, amnesiac: bool) -> Result<(), StoreError> {
         let _one_at_a_time = self.marking.lock();
-        let before = self.life.load_full();
+        let before = self.incarnation.load_full();
         let ceiling = before.ceiling.load(Ordering::Acquire).saturating_add(LEASE);
-        let life = ActorLife {
+        let incarnation = ActorIncarnation {
             actor: fresh,
             floor: 0,
             skipped: (1, 0),
@@ -273,11 +273,11 @@ impl Identity {
         let amnesiac = amnesiac || self.is_amnesiac();
         let mark = Mark {
             amnesiac,
-            ..self.mark(&life, ceiling)
+            ..self.mark(&incarnation, ceiling)
         };
         self.store.set_mark(&mark.write())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
-        self.life.store(Arc::new(life));
+        self.incarnation.store(Arc::new(incarnation));
         Ok(())
     }
 
@@ -334,25 +334,25 @@ impl Identity {
         let now = self.mark_now();
         let ceiling = ceiling.max(now.ceiling);
         self.store.set_mark(&Mark { ceiling, ..now }.write())?;
-        self.life().ceiling.store(ceiling, Ordering::Release);
+        self.incarnation().ceiling.store(ceiling, Ordering::Release);
         Ok(())
     }
 
     fn mark_now(&self) -> Mark {
-        let life = self.life();
-        self.mark(&life, life.ceiling.load(Ordering::Acquire))
+        let incarnation = self.incarnation();
+        self.mark(&incarnation, incarnation.ceiling.load(Ordering::Acquire))
     }
 
-    fn mark(&self, life: &ActorLife, ceiling: u64) -> Mark {
+    fn mark(&self, incarnation: &ActorIncarnation, ceiling: u64) -> Mark {
         // The next life starts above this ceiling, and would otherwise issue dots again.
         enforce!(
-            ceiling >= self.ceiling().max(life.floor),
+            ceiling >= self.ceiling().max(incarnation.floor),
             "the dot lease falls to {ceiling}"
         );
         Mark {
-            actor: life.actor,
+            actor: incarnation.actor,
             ceiling,
-            floor: life.floor,
+            floor: incarnation.floor,
             clean: false,
             fingerprint: self.fingerprint,
             amnesiac: self.amnesiac.load(Ordering::Acquire),
@@ -461,9 +461,9 @@ mod tests {
     #[test]
     fn an_end_of_the_database_that_was_lost_while_nobody_looked_is_noticed() {
         let store = Arc::new(MemoryStore::default());
-        let life = |fresh| Identity::take_up(store.clone(), given(fresh));
-        life(1).unwrap().retire().unwrap();
-        let second = life(2).unwrap();
+        let incarnation = |fresh| Identity::take_up(store.clone(), given(fresh));
+        incarnation(1).unwrap().retire().unwrap();
+        let second = incarnation(2).unwrap();
         assert_eq!(second.actor(), ActorId(1));
         let before = store.get(Space::Node, LAST_KEY).unwrap().unwrap();
         second.retire().unwrap();
@@ -474,7 +474,7 @@ mod tests {
             )
             .unwrap();
         assert!(
-            matches!(life(3), Err(StoreError::Damaged(_))),
+            matches!(incarnation(3), Err(StoreError::Damaged(_))),
             "what the second life wrote is gone"
         );
         store
@@ -483,7 +483,7 @@ mod tests {
                 Durability::Synced,
             )
             .unwrap();
-        assert!(matches!(life(3), Err(StoreError::Damaged(_))));
+        assert!(matches!(incarnation(3), Err(StoreError::Damaged(_))));
     }
 
     #[test]
@@ -507,7 +507,7 @@ mod tests {
         Identity::take_up(store.clone(), given(1)).unwrap();
         let next = Identity::take_up(store.clone(), given(2)).unwrap();
         assert_eq!(next.actor(), ActorId(1));
-        assert!(next.life().floor >= LEASE);
+        assert!(next.incarnation().floor >= LEASE);
     }
 
     /// A dot of the forgotten life may still be in flight, unknown to all peers. So counters resume at a random
@@ -521,7 +521,7 @@ mod tests {
             store.restore(&before, true);
             Identity::take_up(store.clone(), given(fresh))
                 .unwrap()
-                .life()
+                .incarnation()
                 .floor
         });
         floors.sort_unstable();

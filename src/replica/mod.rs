@@ -19,7 +19,6 @@
 mod apply;
 mod arrivals;
 mod audit;
-mod backup;
 mod cache;
 mod clock_notes;
 mod data_size;
@@ -29,20 +28,16 @@ mod identity;
 mod intake;
 mod intent_log;
 mod long_work;
-mod mending;
 mod new_siblings;
 mod observer;
 mod open;
 mod outcome;
 mod pages;
 mod policy_switch;
+mod read;
 mod reclaim;
 mod region;
 mod region_table;
-mod reservation;
-mod seen;
-mod sendable;
-mod shown;
 mod stamps;
 mod step;
 mod sync;
@@ -53,21 +48,17 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-use crate::base::id::{ActorId, NodeId, Region};
+use crate::base::id::{ActorId, Db, NodeId, Region};
 use crate::base::invariant;
-use crate::base::stream_settings::StreamSettings;
 use crate::causality::context::Sealer;
-use crate::causality::{Cell, Clock, Dot, Known, Moment, RowAnswer, RowChange, Stamp};
-use crate::model::compact::CompactLimits;
-use crate::model::look::RowPage;
-use crate::model::{Changed, Delta, Draft, DraftContext, Fault, KeySet, RowKey, RowSource, View};
+use crate::causality::{Cell, Clock, Dot, Moment, Stamp};
+use crate::model::read_keys::RowPage;
+use crate::model::{Changed, Delta, Draft, Fault, KeySet, RowSource, View};
 use crate::ring::partition::Partitions;
-use crate::storage::{Committer, Store, StoreError, SyncPolicy, Ticket};
+use crate::storage::{Committer, Damage, Store, StoreError, SyncPolicy, Ticket};
 
 pub use self::arrivals::Arrivals;
-pub use self::backup::{Copied, CopiedRows};
 use self::cache::access_stats::AccessStats;
-use self::cache::region_rows::RegionRows;
 use self::cache::row_cache::RowCache;
 use self::doubt::delta_names_unissued;
 use self::hints::NewHint;
@@ -75,30 +66,34 @@ pub use self::hints::{Hint, HintStats, Hints};
 pub use self::identity::{Identity, LAST_KEY};
 pub use self::intake::{Intake, IntakeGate};
 pub use self::intent_log::{IntentLog, Rejection, STEP_KEYS};
-pub use self::long_work::{LongWork, ROW_BYTES};
-pub use self::mending::LargeRows;
+use self::long_work::Access;
+pub use self::long_work::{Demand, Length, LongWork, ROW_BYTES};
 pub use self::new_siblings::NewSiblings;
 pub use self::observer::{ObservedRow, RowObserver};
 pub use self::open::{Options, ReplicaOpenError};
 pub use self::pages::load_stored;
 pub use self::pages::{NewBlob, Pages, Prepared};
 use self::policy_switch::PolicySwitch;
+pub use self::read::RowReader;
+pub use self::read::backup::{Copied, CopiedRows};
+pub use self::read::shown::Hiding;
+pub use self::read::walk::ScannedKey;
+pub use self::reclaim::Reclaimer;
 pub use self::reclaim::expiry_index::ExpirySum;
 pub use self::reclaim::forget::Pinned;
 use self::reclaim::forget::Pins;
-use self::reclaim::room::Overgrown;
-pub use self::reclaim::sweep::{Expired, ScannedKey};
+pub use self::reclaim::sweep::Expired;
+use self::reclaim::value_space::Overgrown;
 pub use self::reclaim::victims::{RegionSize, Victim, VictimPicker};
 use self::region::RegionState;
 pub use self::region::Tally;
 pub use self::region_table::Busy;
 use self::region_table::RegionTable;
-use self::reservation::Access;
-pub use self::reservation::{Demand, Length};
-pub use self::shown::Hiding;
 use self::stamps::Stamps;
-pub use self::step::{StepCommit, StepScope};
+pub use self::step::{StepCommit, StepEvaluator, StepScope};
+pub use self::sync::AntiEntropy;
 pub use self::sync::compare::LeafRows;
+pub use self::sync::damaged_values::LargeRows;
 use self::sync::proof::MissedRows;
 pub use self::sync::proof::{DueRows, HeldVersions};
 pub use self::sync::pulling::Pulling;
@@ -149,7 +144,7 @@ pub struct Commit<S> {
     /// Wait for it with [`Committer::wait`].
     pub ticket: Ticket,
     /// The result of the `replicate` callback, if there was one.
-    pub told: Option<S>,
+    pub replicated: Option<S>,
     /// The command looked at what was there before it decided: versions that it did not see matter.
     pub conditional: bool,
     /// It ended counters' shares: what they had added up to is known to this command only.
@@ -209,6 +204,11 @@ impl Replica {
         &self.hints
     }
 
+    /// What is known to be damaged here.
+    pub fn damage(&self) -> &Damage {
+        self.pages.damage()
+    }
+
     /// Where large values are kept.
     pub fn pages(&self) -> &Arc<Pages> {
         &self.pages
@@ -261,29 +261,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Bytes of rows kept in memory, as weighed.
-    pub fn cache_bytes(&self) -> u64 {
-        self.row_cache.weight()
-    }
-
-    /// Point reads that were answered from memory since the start.
-    pub fn cache_hits(&self) -> u64 {
-        self.row_cache.hits()
-    }
-
-    /// Reads that the store had to answer since the start.
-    pub fn cache_misses(&self) -> u64 {
-        self.row_cache.misses()
-    }
-
-    /// How many bytes of rows may be kept in memory.
-    pub fn cache_capacity(&self) -> u64 {
-        self.row_cache.capacity()
-    }
-
-    /// Changes how many bytes of rows may be kept in memory.
-    pub fn set_cache_bytes(&self, bytes: u64) {
-        self.row_cache.resize(bytes);
+    /// The row cache, with the settings that commands read through it.
+    pub fn row_cache(&self) -> &RowCache {
+        &self.row_cache
     }
 
     /// When and how often keys were used.
@@ -296,36 +276,6 @@ impl Replica {
         region::row_hash(self.hash_seed, row, cell)
     }
 
-    /// Changes the settings of streams.
-    pub fn set_stream_settings(&self, settings: StreamSettings) {
-        self.row_cache.set_stream_settings(settings);
-    }
-
-    /// See [`Replica::set_stream_settings`].
-    pub fn stream_settings(&self) -> StreamSettings {
-        self.row_cache.stream_settings()
-    }
-
-    /// Sets whether all members can store JSON documents and Bloom filters.
-    pub fn allow_module_types(&self, allowed: bool) {
-        self.row_cache.allow_module_types(allowed);
-    }
-
-    /// See [`Replica::allow_module_types`].
-    pub fn allows_module_types(&self) -> bool {
-        self.row_cache.allows_module_types()
-    }
-
-    /// See [`Replica::set_compact_limits`].
-    pub fn compact_limits(&self) -> CompactLimits {
-        self.row_cache.compact_limits()
-    }
-
-    /// Sets up to which sizes collections count as compact.
-    pub fn set_compact_limits(&self, limits: CompactLimits) {
-        self.row_cache.set_compact_limits(limits);
-    }
-
     /// The actor that issues this node's dots.
     pub fn actor(&self) -> ActorId {
         self.identity.actor()
@@ -336,20 +286,13 @@ impl Replica {
         &self.sealer
     }
 
-    /// The rows of a region whose lock the caller holds.
-    fn rows<'a>(&'a self, state: &'a RegionState) -> RegionRows<'a> {
-        RegionRows::new(
-            (&self.row_cache, &*self.store, &self.pages),
-            state,
-            &self.long_work,
-        )
-    }
-
     /// Reads rows of a region.
     pub fn view<T>(&self, region: Region, now: u64, read: impl FnOnce(&mut View) -> T) -> T {
+        let read =
+            |rows: &mut dyn RowSource| read(&mut view_of(rows, &self.sealer, region.db, now));
         match self.regions.existing_for(region, &KeySet::all) {
-            Ok(Some(state)) => self.look(&state, region, now, read),
-            found => self.look_at_rows(&mut Unread(found.map(drop)), region, now, read),
+            Ok(Some(state)) => self.read_locked(&state, read),
+            found => read(&mut Unread(found.map(drop))),
         }
     }
 
@@ -361,59 +304,37 @@ impl Replica {
         now: u64,
         mut read: impl FnMut(&mut View) -> T,
     ) -> T {
+        let mut read =
+            |rows: &mut dyn RowSource| read(&mut view_of(rows, &self.sealer, region.db, now));
         if !self.regions.exists(region) {
-            return self.look_at_rows(&mut Unread(Ok(())), region, now, read);
+            return read(&mut Unread(Ok(())));
         }
         loop {
-            let turn = |state: &mut Access| Ok(self.turn(state, region, now, &mut read));
-            match self.within(region, demand, turn) {
+            let attempt = |state: &mut Access| Ok(self.try_read(state, &mut read));
+            match self.regions.within(region, demand, attempt) {
                 Ok((answer, false)) => return answer,
                 Ok((_, true)) => {}
-                Err(busy) => return self.look_at_rows(&mut Unread(Err(busy)), region, now, read),
+                Err(busy) => return read(&mut Unread(Err(busy))),
             }
         }
     }
 
-    /// One turn of [`Replica::view_keys`]; also returns whether another is needed.
-    fn turn<T>(
+    /// Makes one attempt of [`Replica::view_keys`]. Also returns whether ranks are still being counted.
+    fn try_read<T>(
         &self,
         state: &RegionState,
-        region: Region,
-        now: u64,
-        read: impl FnOnce(&mut View) -> T,
+        read: impl FnOnce(&mut dyn RowSource) -> T,
     ) -> (T, bool) {
         state.ranks.borrow_mut().count_in_turns(true);
-        let answer = self.look(state, region, now, read);
+        let answer = self.read_locked(state, read);
         (answer, state.ranks.borrow_mut().count_in_turns(false))
     }
 
-    fn look<T>(
-        &self,
-        state: &RegionState,
-        region: Region,
-        now: u64,
-        read: impl FnOnce(&mut View) -> T,
-    ) -> T {
+    fn read_locked<T>(&self, state: &RegionState, read: impl FnOnce(&mut dyn RowSource) -> T) -> T {
         match self.intake.check_stored(state) {
-            Ok(()) => self.look_at_rows(&mut self.rows(state), region, now, read),
-            failed => self.look_at_rows(&mut Unread(failed), region, now, read),
+            Ok(()) => read(&mut self.reader().rows(state)),
+            failed => read(&mut Unread(failed)),
         }
-    }
-
-    fn look_at_rows<T>(
-        &self,
-        rows: &mut dyn RowSource,
-        region: Region,
-        now: u64,
-        read: impl FnOnce(&mut View) -> T,
-    ) -> T {
-        let stamp = Stamp::at(now);
-        read(&mut View::new(
-            rows,
-            &self.sealer,
-            region.db,
-            Moment { now, stamp },
-        ))
     }
 
     /// Runs `change` over a draft of a region and commits what it changed. An error of its own
@@ -443,11 +364,11 @@ impl Replica {
         mut replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         self.intake.check_takes(Intake::Removals)?;
-        self.within(region, demand, |state| {
+        self.regions.within(region, demand, |state| {
             admit()?;
             loop {
-                let mut row_source = self.rows(state);
-                let context = self.draft_context(state, region, self.stamps.tick(now));
+                let mut row_source = self.reader().rows(state);
+                let context = state.draft_context(region, self.partitions, self.stamps.tick(now));
                 let mut draft = Draft::new(&mut row_source, &self.sealer, context);
                 let answer = change(&mut draft);
                 let (unissued, conditional) = (draft.names_unissued(), draft.is_conditional());
@@ -472,17 +393,6 @@ impl Replica {
         })
     }
 
-    fn draft_context(&self, state: &RegionState, region: Region, moment: Moment) -> DraftContext {
-        DraftContext {
-            region,
-            partitions: self.partitions,
-            moment,
-            actor: state.dot(0).actor,
-            counter: state.counter,
-            forgot: state.forgot,
-        }
-    }
-
     /// Commits the rows of a draft, which has given the dots up to `counter`.
     #[inline]
     fn commit<S>(
@@ -499,14 +409,57 @@ impl Replica {
         }
         let fan_out = replicate.is_some().then_some(conditional);
         let took_sums = changed.iter().any(Changed::takes_sums);
-        let (delta, ticket) = self.commit_draft(state, region, changed, counter, fan_out)?;
+        let (delta, ticket) = self
+            .apply_path()
+            .commit_draft(state, region, changed, counter, fan_out)?;
         Ok(Commit {
             last,
             ticket,
-            told: replicate.map(|replicate| replicate(delta, conditional)),
+            replicated: replicate.map(|replicate| replicate(delta, conditional)),
             conditional,
             took_sums,
         })
+    }
+
+    /// Hides everything that the region's own clock contains, and answers what others are to be told (FLUSHDB). With
+    /// `issues_dot` the clear gets a [dot](Delta::dot_of_clear).
+    pub fn clear<S>(
+        &self,
+        region: Region,
+        issues_dot: bool,
+        replicate: impl FnOnce(Delta) -> S,
+    ) -> Result<Option<(Ticket, S)>, Fault> {
+        self.intake.check_takes(Intake::Removals)?;
+        let Some(mut state) = self.regions.existing(region) else {
+            return Ok(None);
+        };
+        if state.clock.is_empty() {
+            return Ok(None);
+        }
+        let clear = state.clock.clone();
+        let first = issues_dot.then(|| state.dot(state.counter + 1));
+        if let Some(dot) = first {
+            self.identity.cover(dot.actor, dot.counter)?;
+        }
+        let mut ticket = self.apply_path().hide(&mut state, region, &clear)?;
+        state.reset_derived();
+        if let Some(dot) = first {
+            (_, ticket) = self.apply_path().commit_draft(
+                &mut state,
+                region,
+                SmallVec::new(),
+                dot.counter,
+                None,
+            )?;
+        }
+        Ok(Some((
+            ticket,
+            replicate(Delta {
+                clear: Some(clear),
+                first,
+                ..Delta::new(region)
+            }),
+        )))
     }
 
     /// Applies a peer's delta: idempotent, in any order. If its command is `conditional`, looks for what that had not seen.
@@ -571,7 +524,7 @@ impl Replica {
             joined.unwrap_or_default()
         };
         let length = if is_long { Length::Long } else { Length::Any };
-        self.access(
+        self.regions.access(
             region,
             Demand {
                 keys: &keys,
@@ -593,82 +546,8 @@ impl Replica {
         self.stamps.observe(delta, now);
         self.identity
             .refuse_unissued(state, || delta_names_unissued(state, delta))?;
-        self.apply_locked(state, delta, conditional.then_some(now), hint)
-    }
-
-    /// Answers a peer that names the dots of its cell of a row.
-    pub fn answer(
-        &self,
-        region: Region,
-        row: &bytes::Bytes,
-        theirs: &[Dot],
-    ) -> Result<RowAnswer, Fault> {
-        self.intake.check_sound()?;
-        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
-        self.identity
-            .refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
-        let cell = self.rows(&state).head(row)?;
-        let hides = self.hides(&state, row)?;
-        let known = Known {
-            clock: &state.clock,
-            clear: hides.as_ref(),
-        };
-        let mut answer = cell.answer(known, theirs);
-        self.make_sendable(&state, &mut answer.change.new)?;
-        Ok(answer)
-    }
-
-    /// What to send back to a peer that answered about a row, once its answer has been applied.
-    pub fn reply(
-        &self,
-        region: Region,
-        row: &bytes::Bytes,
-        answer: &RowAnswer,
-    ) -> Result<RowChange, Fault> {
-        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
-        let cell = self.rows(&state).head(row)?;
-        let hides = self.hides(&state, row)?;
-        let known = Known {
-            clock: &state.clock,
-            clear: hides.as_ref(),
-        };
-        let mut change = cell.reply(known, answer);
-        self.make_sendable(&state, &mut change.new)?;
-        Ok(change)
-    }
-
-    /// What clears hide of a row: that of its region, and for a row of a collection that of its key.
-    fn hides(&self, state: &RegionState, row: &bytes::Bytes) -> Result<Option<Clock>, Fault> {
-        let head = if RowKey::is_head(row) {
-            None
-        } else {
-            RowKey::head_of(row)
-        };
-        let of_key = match head {
-            Some(head) => {
-                let head = self.rows(state).head(&head)?;
-                head.hides().map(std::borrow::Cow::into_owned)
-            }
-            None => None,
-        };
-        Ok(match (of_key, &state.clear) {
-            (Some(mut hides), Some(clear)) => {
-                hides.join(clear);
-                Some(hides)
-            }
-            (hides, clear) => hides.or_else(|| clear.clone()),
-        })
-    }
-
-    /// The cell of a row as this replica has it.
-    pub fn cell(&self, region: Region, row: &bytes::Bytes) -> Result<Arc<Cell>, Fault> {
-        match self.regions.existing_for(region, &|| KeySet::of_row(row))? {
-            Some(state) => {
-                self.intake.check_stored(&state)?;
-                self.rows(&state).head(row)
-            }
-            None => Ok(Arc::default()),
-        }
+        self.apply_path()
+            .apply_locked(state, delta, conditional.then_some(now), hint)
     }
 
     /// A copy of a region's clock.
@@ -742,6 +621,17 @@ impl Replica {
     /// Installs the check for regions that a script has held for too long. Call it once.
     pub fn set_busy(&self, busy: Busy) {
         self.regions.set_busy(busy);
+    }
+}
+
+fn view_of<'a>(rows: &'a mut dyn RowSource, sealer: &'a Sealer, db: Db, now: u64) -> View<'a> {
+    let stamp = Stamp::at(now);
+    View::new(rows, sealer, db, Moment { now, stamp })
+}
+
+impl From<StoreError> for Fault {
+    fn from(error: StoreError) -> Fault {
+        Fault::Store(error.to_string())
     }
 }
 

@@ -1,7 +1,6 @@
 //! What client-side caching needs of a replica: which rows change, and which keys change by time alone. Without an observer, a
 //! change pays for one load of a flag.
 
-use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -12,7 +11,6 @@ use super::Replica;
 use super::apply::RowUpdate;
 use crate::base::id::{Db, Region};
 use crate::causality::Cell;
-use crate::model::Fault;
 
 /// A row's key, and its cell before and after a change.
 pub type ObservedRow<'a> = (&'a Bytes, &'a Cell, &'a Cell);
@@ -75,39 +73,5 @@ impl Replica {
             .is_set
             .store(observer.is_some(), Ordering::SeqCst);
         *slot = observer;
-    }
-
-    /// The keys whose first deadline lies in a period, as far as the expiry index is in memory. Blocks.
-    pub fn keys_expiring(&self, region: Region, period: Range<u64>) -> Result<Vec<Bytes>, Fault> {
-        let tokens = self
-            .regions
-            .existing(region)
-            .map(|state| state.expiry_index.within(period));
-        let mut keys = Vec::new();
-        let Some(tokens) = tokens.filter(|it| !it.is_empty()) else {
-            return Ok(keys);
-        };
-        // A walk finds only what the store has.
-        self.committer.commit_pending();
-        for token in tokens {
-            self.walk(region, token.raw(), token.raw() + 1, |_, key, _| {
-                keys.push(key);
-                ControlFlow::Continue(())
-            })?;
-        }
-        Ok(keys)
-    }
-
-    /// Shows each key of a region with its head row. Blocks.
-    pub fn each_head(
-        &self,
-        region: Region,
-        mut each: impl FnMut(&[u8], &Cell),
-    ) -> Result<(), Fault> {
-        self.committer.commit_pending();
-        self.walk(region, 0, u64::MAX, |_, key, cell| {
-            each(&key, cell);
-            ControlFlow::Continue(())
-        })
     }
 }

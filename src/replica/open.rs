@@ -22,7 +22,7 @@ use super::terms::TermTable;
 use super::{Intake, Replica, clock_notes};
 use crate::base::id::{ActorId, Db, Partition, Region};
 use crate::causality::context::Sealer;
-use crate::causality::{Clock, Stamp};
+use crate::causality::{Cell, Clock, Stamp};
 use crate::model::{Fault, RowKey, RowSource, TextSizes};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Space, Store, StoreError, SyncPolicy, Ticket, replay_notes};
@@ -100,8 +100,8 @@ impl Replica {
         let committer = Committer::new(store.clone(), options.sync)?;
         let intake = Arc::new(IntakeGate::new(committer.clone()));
         let long_work = LongWork::new(options.text_sizes.long_rows);
-        let life = options.fresh_actor.0.to_be_bytes();
-        let first_id = xxh3_64_with_seed(&life, committer.current_batch());
+        let incarnation = options.fresh_actor.0.to_be_bytes();
+        let first_id = xxh3_64_with_seed(&incarnation, committer.current_batch());
         let pages = Pages::new(
             store.clone(),
             committer.clone(),
@@ -147,7 +147,7 @@ impl Replica {
         replica.load_clocks()?;
         for part in replica.intents.all().iter().flat_map(|it| it.parts()) {
             replica.must_know(part.region)?;
-            replica.close_shares(part.region);
+            replica.evaluator().close_shares(part.region);
         }
         replica.scan_rows()?;
         replica.pages.find_garbage()?;
@@ -232,7 +232,7 @@ impl Replica {
                 Ok(stamp) => {
                     (latest, rows) = (latest.max(stamp), rows + 1);
                     if rows.is_multiple_of(ROWS_UNTIL_SPILL) {
-                        self.spill_deadlines(self.cache_capacity());
+                        self.reclaimer().spill_deadlines(self.row_cache.capacity());
                     }
                     ControlFlow::Continue(())
                 }
@@ -271,25 +271,18 @@ impl Replica {
         if raw.len() >= self.pages.sizes().message && may_be_paged(&row) {
             self.overgrown.note(region, row.clone());
         }
+        let latest = |cell: &Cell| {
+            let stamps = cell.versions().iter().map(|version| version.stamp);
+            stamps.max().unwrap_or_default()
+        };
         if !RowKey::is_head(&row) {
             state.size.count_element(&row, &Default::default(), &cell);
-            return Ok(cell
-                .versions()
-                .iter()
-                .map(|version| version.stamp)
-                .max()
-                .unwrap_or_default());
+            return Ok(latest(&cell));
         }
         self.row_cache.warm(&row, &cell, raw);
-        let visible = self.rows(&state).head(&row)?;
-        let latest = visible
-            .versions()
-            .iter()
-            .map(|version| version.stamp)
-            .max()
-            .unwrap_or_default();
-        self.take_in(&mut state, &row, &visible);
-        Ok(latest)
+        let visible = self.reader().rows(&state).head(&row)?;
+        self.apply_path().take_in(&mut state, &row, &visible);
+        Ok(latest(&visible))
     }
 
     /// Writes the records of regions that only notes know of, and drops those notes: a few at a time, each committed here,
@@ -302,7 +295,7 @@ impl Replica {
             if let Some(mut state) = self.regions.existing(region)
                 && state.noted
             {
-                self.write_record(&mut state, region)?;
+                self.apply_path().write_record(&mut state, region)?;
                 written += 1;
             }
             if written == RECORDS_AT_ONCE {
@@ -310,11 +303,7 @@ impl Replica {
                 written = 0;
             }
         }
-        let dropped = || {
-            self.committer
-                .checkpoint([], before)
-                .map_err(|error| Fault::Store(error.to_string()))
-        };
+        let dropped = || self.committer.checkpoint([], before).map_err(Fault::from);
         let (mut ticket, mut more) = dropped()?;
         while more {
             self.committer.commit_pending();

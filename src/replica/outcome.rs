@@ -20,7 +20,7 @@ impl Replica {
         };
         let mut worst = WriteOutcome::Stands;
         for (row, change) in &attempt.rows {
-            let cell = self.rows(&state).head(row)?;
+            let cell = self.reader().rows(&state).head(row)?;
             worst = worst.max(attempt.outcome(change, &cell, now));
         }
         Ok(worst)
@@ -29,11 +29,11 @@ impl Replica {
     /// A dot of this node's actor after which it has issued none in a region.
     pub fn last_issued(&self, region: Region) -> Result<Dot, Fault> {
         let state = self.regions.existing_for(region, &KeySet::default)?;
-        let life = self.identity.life();
+        let incarnation = self.identity.incarnation();
         let counter = state
-            .filter(|state| state.actor == Some(life.actor))
-            .map_or(life.floor, |state| state.counter);
-        Ok(Dot::new(life.actor, counter))
+            .filter(|state| state.actor == Some(incarnation.actor))
+            .map_or(incarnation.floor, |state| state.counter);
+        Ok(Dot::new(incarnation.actor, counter))
     }
 
     /// Whether another actor's change may have reached a region since this node issued `dot`.
@@ -55,7 +55,7 @@ impl Replica {
         replicate: Option<impl FnOnce(Delta, bool) -> S>,
     ) -> Result<(T, Option<Commit<S>>), E> {
         let again = |draft: &mut Draft| {
-            draft.withdraw(attempt)?;
+            draft.editor().withdraw(attempt)?;
             change(draft)
         };
         self.update(region, now, again, replicate)

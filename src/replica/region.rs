@@ -15,17 +15,17 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 use super::cache::pending::PendingRows;
 use super::cache::ranks::Ranks;
 use super::data_size::DataSize;
-use super::identity::ActorLife;
+use super::identity::ActorIncarnation;
 use super::long_work::{Effort, Stop};
 use super::reclaim::expiry_index::{ExpiryIndex, end_of};
 use super::sync::in_flight::SyncsInFlight;
 use crate::base::codec::{DecodeError, Decoded, Reader, put_varint};
 use crate::base::id::{ActorId, Partition, Region};
 use crate::base::invariant::{check, enforce};
-use crate::causality::{Cell, Clock, Dot, KeySummary, Payload, RowChange};
+use crate::causality::{Cell, Clock, Dot, KeySummary, Moment, Payload, RowChange};
 use crate::model::delta::put_region;
-use crate::model::look::{kind_of_head, next_end_of_head};
-use crate::model::{Fault, KeySet, Visible};
+use crate::model::read_keys::{kind_of_head, next_end_of_head};
+use crate::model::{DraftContext, Fault, KeySet, Visible};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;
 use crate::storage::tree::LEAVES;
@@ -154,41 +154,41 @@ struct RowFacts {
 
 impl RegionState {
     /// A region never used before.
-    pub fn new(life: &ActorLife) -> Self {
+    pub fn new(incarnation: &ActorIncarnation) -> Self {
         RegionState {
-            incarnation: life.nonce,
-            skipped: life.skipped,
-            actor: Some(life.actor),
-            counter: life.floor,
-            forgot: life.floor,
+            incarnation: incarnation.nonce,
+            skipped: incarnation.skipped,
+            actor: Some(incarnation.actor),
+            counter: incarnation.floor,
+            forgot: incarnation.floor,
             ..Self::default()
         }
     }
 
     /// Goes on in a new life of the node with what is stored. `same` says whether its actor is that of the life before.
-    pub fn wake(&mut self, life: &ActorLife, same: bool) {
-        self.incarnation = life.nonce;
-        if self.actor.map_or(!same, |actor| actor != life.actor) {
+    pub fn wake(&mut self, incarnation: &ActorIncarnation, same: bool) {
+        self.incarnation = incarnation.nonce;
+        if self.actor.map_or(!same, |actor| actor != incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
         }
-        self.count_as(life);
+        self.count_as(incarnation);
     }
 
     /// Counts as the actor of `life` from now on, if it does not yet.
-    pub fn follow(&mut self, life: &ActorLife) {
-        if self.actor != Some(life.actor) {
+    pub fn follow(&mut self, incarnation: &ActorIncarnation) {
+        if self.actor != Some(incarnation.actor) {
             (self.counter, self.forgot) = (0, 0);
-            self.count_as(life);
+            self.count_as(incarnation);
         }
     }
 
-    fn count_as(&mut self, life: &ActorLife) {
-        (self.actor, self.skipped) = (Some(life.actor), life.skipped);
+    fn count_as(&mut self, incarnation: &ActorIncarnation) {
+        (self.actor, self.skipped) = (Some(incarnation.actor), incarnation.skipped);
         self.counter = self
             .counter
-            .max(self.clock.highest(life.actor))
-            .max(life.floor);
-        self.forgot = self.forgot.max(life.floor);
+            .max(self.clock.highest(incarnation.actor))
+            .max(incarnation.floor);
+        self.forgot = self.forgot.max(incarnation.floor);
         self.learned = self.counter;
     }
 
@@ -473,6 +473,22 @@ impl RegionState {
         }
         reader.finish()?;
         Ok(state)
+    }
+
+    pub fn draft_context(
+        &self,
+        region: Region,
+        partitions: Partitions,
+        moment: Moment,
+    ) -> DraftContext {
+        DraftContext {
+            region,
+            partitions,
+            moment,
+            actor: self.dot(0).actor,
+            counter: self.counter,
+            forgot: self.forgot,
+        }
     }
 }
 

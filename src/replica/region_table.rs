@@ -2,7 +2,6 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task::block_in_place;
@@ -11,6 +10,7 @@ use super::identity::Identity;
 use super::long_work::LongWork;
 use super::region::RegionState;
 use crate::base::id::{Db, Partition, Region};
+use crate::base::timeouts::storage::{OUT_OF_ORDER_LOCK_WAIT, USUAL_LOCK_HOLD};
 use crate::model::{Fault, KeySet};
 use crate::ring::partition::Partitions;
 
@@ -74,7 +74,7 @@ impl RegionTable {
 
     /// Enters a region's stored state. Returns false if the region already has one.
     pub fn install(&self, region: Region, mut state: RegionState) -> bool {
-        state.wake(&self.identity.life(), self.identity.is_continued());
+        state.wake(&self.identity.incarnation(), self.identity.is_continued());
         self.states[self.place(region)]
             .set(Box::new(Mutex::new(state)))
             .is_ok()
@@ -162,7 +162,7 @@ impl RegionTable {
     /// Like [`RegionTable::lock_for`], for a caller that holds other regions: it gives up instead of waiting for long work.
     /// Unless those all come before this one (`in_order`), the holder may be waiting for the caller, and it hardly waits at all.
     pub fn lock_further(&self, region: Region, keys: Keys, in_order: bool) -> Option<Locked<'_>> {
-        let locked = self.state(region).try_lock_for(OUT_OF_ORDER);
+        let locked = self.state(region).try_lock_for(OUT_OF_ORDER_LOCK_WAIT);
         let locked = locked.or_else(|| in_order.then(|| self.lock_briefly(region))?)?;
         let is_free = locked.reserved().is_none_or(|it| !it.overlaps(&keys()));
         is_free.then(|| self.following(region, locked))
@@ -219,9 +219,9 @@ impl RegionTable {
     fn wait_for(&self, region: Region) -> Result<MutexGuard<'_, RegionState>, Fault> {
         let busy = || self.busy.get().and_then(|busy| busy(region));
         let wait = || loop {
-            match (self.state(region).try_lock_for(USUAL), busy()) {
+            match (self.state(region).try_lock_for(USUAL_LOCK_HOLD), busy()) {
                 (Some(locked), _) => return Ok(locked),
-                (None, Some(told)) => return Err(Fault::Busy(told)),
+                (None, Some(message)) => return Err(Fault::Busy(message)),
                 (None, None) => {}
             }
         };
@@ -233,7 +233,7 @@ impl RegionTable {
     pub fn lock_briefly(&self, region: Region) -> Option<MutexGuard<'_, RegionState>> {
         (0..STEPS)
             .take_while(|_| !self.long_work.holds_whole(region))
-            .find_map(|_| self.state(region).try_lock_for(USUAL / STEPS))
+            .find_map(|_| self.state(region).try_lock_for(USUAL_LOCK_HOLD / STEPS))
     }
 
     /// Where a region is kept; the cluster's own database comes last, however many there are.
@@ -248,21 +248,20 @@ impl RegionTable {
 
     fn state(&self, region: Region) -> &Mutex<RegionState> {
         self.states[self.place(region)]
-            .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.life()))))
+            .get_or_init(|| Box::new(Mutex::new(RegionState::new(&self.identity.incarnation()))))
     }
 
     /// A new actor counts in a region from when it is next used.
     fn following<'a>(&self, region: Region, mut state: MutexGuard<'a, RegionState>) -> Locked<'a> {
-        state.follow(&self.identity.life());
+        state.follow(&self.identity.incarnation());
         state.effort.begin(region);
         Locked(state)
     }
+
+    pub fn long_work(&self) -> &Arc<LongWork> {
+        &self.long_work
+    }
 }
 
-/// The longest that a region's lock is normally held; a script may hold it longer. After this wait,
-/// a thread hands its other tasks back to the runtime.
-const USUAL: Duration = Duration::from_millis(20);
-/// How often in that time it looks whether the holder's work has turned out to be long.
+/// How often within [`USUAL_LOCK_HOLD`] a waiter checks whether the holder's work has become long.
 const STEPS: u32 = 10;
-/// How long a lock is waited for at the risk of a deadlock: enough for a plain command to release it.
-const OUT_OF_ORDER: Duration = Duration::from_micros(100);

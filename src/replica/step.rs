@@ -14,6 +14,7 @@ mod proposed;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use self::held::HeldRegions;
 use super::apply::RegionDraft;
@@ -22,10 +23,17 @@ use super::{Demand, Intake, Length, Replica};
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
 use crate::causality::Dot;
+use crate::causality::context::Sealer;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
 use crate::model::{Changed, Draft, DraftContext, Fault, KeySet, View};
-use crate::storage::Ticket;
+use crate::replica::apply::ApplyPath;
+use crate::replica::cache::row_cache::RowCache;
+use crate::replica::region_table::RegionTable;
+use crate::replica::stamps::Stamps;
+use crate::replica::{Identity, IntakeGate, LongWork, Pages, RowReader, view_of};
+use crate::ring::partition::Partitions;
+use crate::storage::{Committer, Store, Ticket};
 
 /// A step of more regions keeps their locks however long it takes: reserving them all would take longer.
 const MOST_RESERVED: usize = 8;
@@ -55,16 +63,53 @@ pub struct StepCommit {
     pub ticket: Ticket,
 }
 
+/// Evaluates steps over the rows of several regions.
+pub struct StepEvaluator<'a> {
+    reader: RowReader<'a>,
+    apply_path: ApplyPath<'a>,
+    store: &'a dyn Store,
+    committer: &'a Committer,
+    partitions: Partitions,
+    sealer: &'a Sealer,
+    regions: &'a RegionTable,
+    long_work: &'a Arc<LongWork>,
+    row_cache: &'a RowCache,
+    pages: &'a Arc<Pages>,
+    identity: &'a Identity,
+    intake: &'a IntakeGate,
+    stamps: &'a Stamps,
+}
+
 impl Replica {
+    pub fn evaluator(&self) -> StepEvaluator<'_> {
+        StepEvaluator {
+            reader: self.reader(),
+            apply_path: self.apply_path(),
+            store: &*self.store,
+            committer: &self.committer,
+            partitions: self.partitions,
+            sealer: &self.sealer,
+            regions: &self.regions,
+            long_work: &self.long_work,
+            row_cache: &self.row_cache,
+            pages: &self.pages,
+            identity: &self.identity,
+            intake: &self.intake,
+            stamps: &self.stamps,
+        }
+    }
+}
+
+impl StepEvaluator<'_> {
     /// Reads any keys of a database at one moment. `read` may be started over.
     pub fn view_step<T, E: From<Fault>>(
         &self,
         scope: StepScope,
         mut read: impl FnMut(&mut View) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (region, now) = (first_region(scope.db), scope.now);
+        let (db, now) = (scope.db, scope.now);
         self.holding(scope, None, |held| {
-            self.look_at_rows(held, region, now(), &mut read)
+            read(&mut view_of(held, self.sealer, db, now()))
         })
     }
 
@@ -102,11 +147,11 @@ impl Replica {
             region: first_region(db),
             partitions: self.partitions,
             moment: self.stamps.tick(now),
-            actor: self.actor(),
+            actor: self.identity.actor(),
             counter: 0,
             forgot: 0,
         };
-        let mut draft = Draft::new(held, &self.sealer, context).in_any_region(databases);
+        let mut draft = Draft::new(held, self.sealer, context).in_any_region(databases);
         let answer = change(&mut draft);
         let unissued = draft.names_unissued();
         let changes = draft.finish_regions();
@@ -194,7 +239,7 @@ impl Replica {
             changes.is_empty(),
             "a step changes a region that it does not hold"
         );
-        let ticket = self.commit_together(drafts)?;
+        let ticket = self.apply_path.commit_together(drafts)?;
         Ok(last.map(|last| StepCommit { last, ticket }))
     }
 }

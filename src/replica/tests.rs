@@ -78,7 +78,7 @@ fn run<T>(
         Some(|delta, conditional| (delta, conditional)),
     )?;
     replica.committer.commit_pending();
-    Ok((answer, commit.and_then(|commit| commit.told)))
+    Ok((answer, commit.and_then(|commit| commit.replicated)))
 }
 
 fn set(replica: &Replica, key: &str, value: &str) -> Delta {
@@ -124,7 +124,7 @@ fn apply(replica: &Replica, delta: &Delta) {
 }
 
 fn clock(replica: &Replica) -> Clock {
-    replica.snapshot(REGION).unwrap().0.clock
+    replica.anti_entropy().snapshot(REGION).unwrap().0.clock
 }
 
 #[test]
@@ -153,24 +153,33 @@ fn a_clear_that_comes_while_another_is_purged_is_not_let_go_with_it() {
     set(&replica, "k", "1");
     replica.clear(REGION, false, |_| ()).unwrap();
     replica.committer.commit_pending();
-    let found = replica.hidden_until(REGION).unwrap();
+    let found = replica.reclaimer().hidden_until(REGION).unwrap();
     // On its way to the store, where the purge looks; hidden before it has arrived.
     let later = |draft: &mut Draft| write(draft, "l", "2");
     replica
         .update(REGION, 0, later, Some(|_: Delta, _: bool| ()))
         .unwrap();
     replica.clear(REGION, false, |_| ()).unwrap();
-    assert_eq!(replica.purge(REGION, found, &Bytes::new(), 10), Ok(None));
+    assert_eq!(
+        replica.reclaimer().purge(REGION, found, &Bytes::new(), 10),
+        Ok(None)
+    );
     replica.committer.commit_pending();
-    replica.drop_clear(REGION).unwrap();
+    replica.reclaimer().drop_clear(REGION).unwrap();
     assert_eq!((text(&replica, "k"), text(&replica, "l")), (None, None));
 
-    let found = replica.hidden_until(REGION).unwrap();
-    assert_eq!(replica.purge(REGION, found, &Bytes::new(), 10), Ok(None));
-    replica.committer.commit_pending();
-    replica.drop_clear(REGION).unwrap();
+    let found = replica.reclaimer().hidden_until(REGION).unwrap();
     assert_eq!(
-        (replica.hidden_until(REGION), text(&replica, "l")),
+        replica.reclaimer().purge(REGION, found, &Bytes::new(), 10),
+        Ok(None)
+    );
+    replica.committer.commit_pending();
+    replica.reclaimer().drop_clear(REGION).unwrap();
+    assert_eq!(
+        (
+            replica.reclaimer().hidden_until(REGION),
+            text(&replica, "l")
+        ),
         (None, None)
     );
 }
@@ -184,10 +193,10 @@ fn looking_ahead_waits_for_no_lock_and_changes_nothing() {
     let keys: Vec<Bytes> = (0..60).map(|n| format!("k{n}").into()).collect();
     let state = replica.regions.lock(REGION);
     let before = state.digest_of_all();
-    replica.look_at(REGION.db, &keys);
+    replica.reader().prefetch(REGION.db, &keys);
     assert_eq!(state.digest_of_all(), before);
     drop(state);
-    replica.look_at(REGION.db, &keys);
+    replica.reader().prefetch(REGION.db, &keys);
     assert_eq!(replica.regions.lock(REGION).digest_of_all(), before);
     assert_eq!(
         (text(&replica, "k0"), text(&replica, "k59")),
@@ -271,9 +280,10 @@ fn what_was_forgotten_is_not_brought_back_by_older_notes() {
     set(&replica, "b", "2");
     let notes = |store: &MemoryStore| store.range(Space::Clocks, b"L", b"M", 99).unwrap().len();
     let before = notes(&store);
-    let incarnation = replica.incarnation(REGION);
+    let incarnation = replica.anti_entropy().incarnation(REGION);
     replica
-        .forget_region(REGION, replica.digest(REGION), || false)
+        .reclaimer()
+        .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
         .unwrap()
         .unwrap();
     assert_eq!(
@@ -282,7 +292,7 @@ fn what_was_forgotten_is_not_brought_back_by_older_notes() {
         "at once"
     );
     replica.committer.commit_pending();
-    assert_ne!(replica.incarnation(REGION), incarnation);
+    assert_ne!(replica.anti_entropy().incarnation(REGION), incarnation);
     assert!(notes(&store) > before, "the older notes are still there");
     let later = set(&replica, "c", "3");
     drop(replica);
@@ -307,18 +317,19 @@ fn a_dot_is_not_given_again_after_its_region_was_forgotten() {
     let last = |delta: &Delta| delta.rows[0].1.new[0].dot;
     let mut highest = last(&set(&replica, "k", "v"));
     let mut replica = replica;
-    for life in 2..5 {
+    for incarnation in 2..5 {
         replica
-            .forget_region(REGION, replica.digest(REGION), || false)
+            .reclaimer()
+            .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
             .unwrap()
             .unwrap();
-        replica = stop_and_start(&store, &replica, life);
+        replica = stop_and_start(&store, &replica, incarnation);
         assert!(clock(&replica).is_empty());
         let next = last(&set(&replica, "k", "v"));
         assert_eq!(
             next,
             Dot::new(highest.actor, highest.counter + 1),
-            "the next one, in life {life}"
+            "the next one, in life {incarnation}"
         );
         highest = next;
     }
@@ -330,14 +341,27 @@ fn a_run_that_was_forgotten_is_not_extended_when_it_comes_back() {
     let (_, owner) = new(2);
     apply(&owner, &incr(&stand_in, "n", 5));
     stand_in
-        .forget_region(REGION, stand_in.digest(REGION), || false)
+        .reclaimer()
+        .forget_region(REGION, stand_in.reclaimer().digest(REGION), || false)
         .unwrap()
         .unwrap();
     let stand_in = stop_and_start(&store, &stand_in, 3);
-    let told = owner.answer(REGION, &row("n"), &[]).unwrap().change;
+    let told = owner
+        .anti_entropy()
+        .answer(REGION, &row("n"), &[])
+        .unwrap()
+        .change;
     apply(&stand_in, &Delta::of_row(REGION, row("n"), told));
     apply(&owner, &incr(&stand_in, "n", 1));
-    assert_eq!(owner.cell(REGION, &row("n")).unwrap().versions().len(), 2);
+    assert_eq!(
+        owner
+            .reader()
+            .cell(REGION, &row("n"))
+            .unwrap()
+            .versions()
+            .len(),
+        2
+    );
     assert_eq!(
         (text(&owner, "n"), text(&stand_in, "n")),
         (Some("6".into()), Some("6".into()))
@@ -366,7 +390,7 @@ fn what_a_life_that_was_lost_had_counted_comes_back_without_what_the_end_of_its_
         )
         .unwrap()
         .1;
-    let lost: Delta = lost.and_then(|commit| commit.told).unwrap();
+    let lost: Delta = lost.and_then(|commit| commit.replicated).unwrap();
     drop(mine);
     let mine = open(&store, 2);
     mine.identity().prove();
@@ -388,7 +412,8 @@ fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided(
     for pinned in [replica.pin(REGION), replica.pin(REGION)] {
         assert_eq!(
             replica
-                .forget_region(REGION, replica.digest(REGION), || false)
+                .reclaimer()
+                .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
                 .unwrap(),
             None
         );
@@ -396,7 +421,8 @@ fn what_commands_were_told_is_not_forgotten_before_the_last_of_them_has_decided(
     }
     assert!(
         replica
-            .forget_region(REGION, replica.digest(REGION), || false)
+            .reclaimer()
+            .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
             .unwrap()
             .is_some()
     );
@@ -409,7 +435,8 @@ fn what_came_since_is_not_forgotten() {
     let (_, other) = new(2);
     assert_eq!(
         replica
-            .forget_region(REGION, replica.digest(REGION), || false)
+            .reclaimer()
+            .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
             .unwrap(),
         None,
         "there is nothing"
@@ -417,7 +444,8 @@ fn what_came_since_is_not_forgotten() {
     set(&replica, "k", "v");
     assert_eq!(
         replica
-            .forget_region(REGION, replica.digest(REGION), || true)
+            .reclaimer()
+            .forget_region(REGION, replica.reclaimer().digest(REGION), || true)
             .unwrap(),
         None,
         "it is to own it again"
@@ -425,7 +453,7 @@ fn what_came_since_is_not_forgotten() {
     assert_eq!(text(&replica, "k").as_deref(), Some("v"));
     set(&replica, "k", "v");
     for change in 0..3 {
-        let before = replica.digest(REGION);
+        let before = replica.reclaimer().digest(REGION);
         match change {
             0 => drop(set(&replica, "k", "w")),
             1 => apply(&replica, &set(&other, "l", "v")),
@@ -442,7 +470,10 @@ fn what_came_since_is_not_forgotten() {
             }
         }
         assert_eq!(
-            replica.forget_region(REGION, before, || false).unwrap(),
+            replica
+                .reclaimer()
+                .forget_region(REGION, before, || false)
+                .unwrap(),
             None,
             "change {change}"
         );
@@ -453,18 +484,19 @@ fn what_came_since_is_not_forgotten() {
 #[test]
 fn what_a_stand_in_holds_is_what_it_knows_of_and_does_not_own() {
     let (_, replica) = new(1);
-    assert_eq!(replica.regions_outside(|_| false), []);
+    assert_eq!(replica.reclaimer().regions_outside(|_| false), []);
     set(&replica, "k", "v");
     replica
         .hints()
         .keep_own(OWNER, &Delta::new(REGION), 1)
         .unwrap();
-    assert_eq!(replica.regions_outside(|_| false), [REGION]);
-    assert_eq!(replica.regions_outside(|_| true), []);
+    assert_eq!(replica.reclaimer().regions_outside(|_| false), [REGION]);
+    assert_eq!(replica.reclaimer().regions_outside(|_| true), []);
     replica
-        .forget_region(REGION, replica.digest(REGION), || false)
+        .reclaimer()
+        .forget_region(REGION, replica.reclaimer().digest(REGION), || false)
         .unwrap();
-    assert_eq!(replica.regions_outside(|_| false), []);
+    assert_eq!(replica.reclaimer().regions_outside(|_| false), []);
     assert!(replica.hints().any_in(REGION.partition), "hints stay");
 }
 
@@ -473,32 +505,41 @@ fn nothing_is_joined_across_a_change_of_either_incarnation() {
     let (_, peer) = new(1);
     let (store, mine) = new(2);
     set(&peer, "k", "v");
-    let (snapshot, _) = peer.snapshot(REGION).unwrap();
-    let began = mine.incarnation(REGION);
+    let (snapshot, _) = peer.anti_entropy().snapshot(REGION).unwrap();
+    let began = mine.anti_entropy().incarnation(REGION);
     assert_eq!(
-        mine.join(REGION, &snapshot, began, snapshot.incarnation + 1)
+        mine.anti_entropy()
+            .join(REGION, &snapshot, began, snapshot.incarnation + 1)
             .unwrap(),
         None
     );
     assert_eq!(
-        mine.join(REGION, &snapshot, began + 1, snapshot.incarnation)
+        mine.anti_entropy()
+            .join(REGION, &snapshot, began + 1, snapshot.incarnation)
             .unwrap(),
         None
     );
     assert!(clock(&mine).is_empty());
     let mine = open(&store, 3);
     assert_eq!(
-        mine.join(REGION, &snapshot, began, snapshot.incarnation)
+        mine.anti_entropy()
+            .join(REGION, &snapshot, began, snapshot.incarnation)
             .unwrap(),
         None,
         "opened again"
     );
     // Of a region that is not there yet as of any other.
     let (_, mine) = new(4);
-    let began = mine.incarnation(REGION);
-    mine.merge_rows(REGION, &[(row("k"), Cell::default())], snapshot.known())
+    let began = mine.anti_entropy().incarnation(REGION);
+    mine.anti_entropy()
+        .merge_rows(REGION, &[(row("k"), Cell::default())], snapshot.known())
         .unwrap();
-    assert!(mine.join_copy(REGION, &snapshot, began).unwrap().is_some());
+    assert!(
+        mine.anti_entropy()
+            .join_copy(REGION, &snapshot, began)
+            .unwrap()
+            .is_some()
+    );
     assert_eq!(clock(&mine), snapshot.clock);
 }
 
@@ -510,19 +551,24 @@ fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
     apply(&owner, &set(&former, "k", "old"));
     apply(&owner, &set(&former, "other", "v"));
     run(&owner, |draft| draft.remove(b"k")).unwrap();
-    let [old, current] = [&former, &owner].map(|peer| Arc::new(peer.snapshot(REGION).unwrap().0));
-    let (began, cell) = (mine.incarnation(REGION), |peer: &Replica, key| {
-        (*peer.cell(REGION, &row(key)).unwrap()).clone()
-    });
+    let [old, current] =
+        [&former, &owner].map(|peer| Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0));
+    let (began, cell) = (
+        mine.anti_entropy().incarnation(REGION),
+        |peer: &Replica, key| (*peer.reader().cell(REGION, &row(key)).unwrap()).clone(),
+    );
     let pulling = mine.begin_pull(REGION, &current);
     let bring = |peer: &Replica, snapshot: &Snapshot| {
         let rows = ["k", "other"].map(|key| (row(key), cell(peer, key)));
-        mine.merge_rows(REGION, &rows, snapshot.known()).unwrap()
+        mine.anti_entropy()
+            .merge_rows(REGION, &rows, snapshot.known())
+            .unwrap()
     };
     bring(&owner, &current);
     bring(&former, &old);
     assert_eq!(
-        mine.join(REGION, &current, began, current.incarnation)
+        mine.anti_entropy()
+            .join(REGION, &current, began, current.incarnation)
             .unwrap(),
         None
     );
@@ -536,12 +582,16 @@ fn what_a_former_owner_brings_during_a_pull_does_not_come_back_by_it() {
         "and nothing else"
     );
     let dots: Vec<Dot> = cell(&mine, "k").dots().collect();
-    let answer = owner.answer(REGION, &row("k"), &dots).unwrap();
+    let answer = owner
+        .anti_entropy()
+        .answer(REGION, &row("k"), &dots)
+        .unwrap();
     apply(&mine, &Delta::of_row(REGION, row("k"), answer.change));
     assert!(!pulling.is_doubtful());
     pulling.note_proven();
     assert!(
-        mine.join(REGION, &current, began, current.incarnation)
+        mine.anti_entropy()
+            .join(REGION, &current, began, current.incarnation)
             .unwrap()
             .is_some()
     );
@@ -658,6 +708,7 @@ fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well()
         run(&here, until(10_000)).unwrap(),
     );
     let earlier = here
+        .reader()
         .cell(REGION, &RowKey::head(Db(0), b"k"))
         .unwrap()
         .versions()[0]
@@ -668,7 +719,7 @@ fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well()
         crate::causality::Stamp::at(earlier.stamp.ms().saturating_sub(1));
     here.apply(&sibling, 5, false).unwrap();
     assert_eq!(
-        here.expired(REGION, 15_000, 9).unwrap(),
+        here.reclaimer().expired(REGION, 15_000, 9).unwrap(),
         [],
         "its sibling is there"
     );
@@ -677,7 +728,10 @@ fn a_key_whose_winner_ends_before_its_sibling_is_reaped_when_that_ends_as_well()
         key: Bytes::from_static(b"k"),
         fields: BTreeSet::new(),
     };
-    assert_eq!(here.expired(REGION, 25_000, 9).unwrap(), [expired]);
+    assert_eq!(
+        here.reclaimer().expired(REGION, 25_000, 9).unwrap(),
+        [expired]
+    );
 }
 #[path = "tests_proof.rs"]
 mod proof;

@@ -10,15 +10,15 @@ fn a_collection_is_read_without_the_store_whatever_came_and_went() {
     add(&replica, "k", "kept").unwrap();
     let replica = stop_and_start(&store, &replica, 2);
     assert_eq!(members(&replica, "k"), ["kept"]);
-    let (misses, bytes) = (replica.cache_misses(), replica.cache_bytes());
+    let (misses, bytes) = (replica.row_cache().misses(), replica.row_cache().weight());
     assert!(misses > 0, "the first read after a start");
     for n in 0..1_000 {
         add(&replica, "k", &format!("m{}", n + 1)).unwrap();
         remove(&replica, "k", &format!("m{n}")).unwrap();
     }
     assert_eq!(members(&replica, "k"), ["kept", "m1000"]);
-    assert_eq!(replica.cache_misses(), misses);
-    assert!(replica.cache_bytes() < bytes + 1_000);
+    assert_eq!(replica.row_cache().misses(), misses);
+    assert!(replica.row_cache().weight() < bytes + 1_000);
 }
 
 #[test]
@@ -34,10 +34,14 @@ fn a_name_that_is_used_again_does_not_pass_over_its_former_rows() {
         add(&replica, "k", "z").unwrap();
         let (from, to) = (row("k"), RowKey::after_key(&row("k")));
         let (rows, next) = replica
+            .reader()
             .rows(&replica.regions.lock(REGION))
             .range(&from, &to, 2)
             .unwrap();
-        assert_eq!((rows.len(), next, replica.cache_misses()), (1, None, 0));
+        assert_eq!(
+            (rows.len(), next, replica.row_cache().misses()),
+            (1, None, 0)
+        );
     }
 }
 
@@ -72,7 +76,7 @@ fn uncommitted_elements_are_read_whenever_the_cache_evicts() {
             match rng.below(20) {
                 0 => sweep(&replica),
                 1..=2 => drop(replica.committer.commit_pending()),
-                3..=5 => replica.set_cache_bytes(rng.below(6_000)),
+                3..=5 => replica.row_cache().resize(rng.below(6_000)),
                 6..=9 => assert!(members(&replica, "k").iter().eq(&model), "seed {seed}"),
                 _ => {}
             }

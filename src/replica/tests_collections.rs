@@ -9,10 +9,10 @@ use super::*;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::rng::Rng;
 use crate::causality::{KeySummary, Known};
-use crate::model::look::PAGE;
 use crate::model::name::name_of;
+use crate::model::read_keys::PAGE;
 use crate::model::summarize::index_of;
-use crate::model::{Element, Look, Span, rank};
+use crate::model::{Element, ReadKeys, Span, rank};
 use crate::storage::HashTree;
 use crate::storage::tree::LEAVES;
 
@@ -82,26 +82,37 @@ fn count(replica: &Replica, key: &str) -> Option<u64> {
 }
 
 fn summary(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
-    replica.cell(REGION, head).unwrap().summary().cloned()
+    replica
+        .reader()
+        .cell(REGION, head)
+        .unwrap()
+        .summary()
+        .cloned()
 }
 
 fn stored(replica: &Replica) -> usize {
     replica.committer.commit_pending();
-    replica.stored_rows(REGION).unwrap().len()
+    replica.reader().stored_rows(REGION).unwrap().len()
 }
 
 /// Sweeps up what was cleared.
 pub(super) fn sweep(replica: &Replica) {
-    for head in replica.ended(REGION) {
-        let Some(hidden) = replica.hidden_in(REGION, &head).unwrap() else {
+    for head in replica.reclaimer().ended(REGION) {
+        let Some(hidden) = replica.reclaimer().hidden_in(REGION, &head).unwrap() else {
             continue;
         };
         replica.committer.commit_pending();
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            from = replica.purge_key(REGION, &head, &row, 3).unwrap();
+            from = replica
+                .reclaimer()
+                .purge_key(REGION, &head, &row, 3)
+                .unwrap();
         }
-        replica.purged_key(REGION, &head, &hidden).unwrap();
+        replica
+            .reclaimer()
+            .purged_key(REGION, &head, &hidden)
+            .unwrap();
         replica.committer.commit_pending();
     }
 }
@@ -135,7 +146,7 @@ fn elements_are_counted_read_in_order_and_gone_when_the_last_is_removed() {
         (None, 0, 0)
     );
     assert_eq!(
-        again.snapshot(REGION).unwrap().0.branches,
+        again.anti_entropy().snapshot(REGION).unwrap().0.branches,
         HashTree::new().branches()
     );
 }
@@ -250,7 +261,10 @@ fn a_large_set_goes_at_once_by_one_small_delta_and_its_rows_later() {
         (None, Vec::new()),
         "it comes after its end"
     );
-    assert_eq!(mine.digest(REGION), theirs.digest(REGION));
+    assert_eq!(
+        mine.reclaimer().digest(REGION),
+        theirs.reclaimer().digest(REGION)
+    );
     add(&mine, "k", "new").unwrap();
     [&mine, &theirs].iter().for_each(|replica| sweep(replica));
     assert_eq!(
@@ -266,7 +280,7 @@ fn what_is_withdrawn_is_in_no_range_of_the_same_draft() {
     add(&replica, "s", "a").unwrap();
     let attempt = add(&replica, "s", "b").unwrap().1.unwrap().0;
     let again = |draft: &mut Draft| {
-        draft.withdraw(&attempt)?;
+        draft.editor().withdraw(&attempt)?;
         let head = draft.head_row(b"s");
         draft.rows(
             &RowKey::element(&head, SET.tag(), b""),
@@ -354,13 +368,16 @@ fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
         (members(&again, "k"), again.tally(REGION).keys),
         (vec!["beside".to_owned()], 1)
     );
-    let (found, mut from) = (again.hidden_until(REGION).unwrap(), Some(Bytes::new()));
+    let (found, mut from) = (
+        again.reclaimer().hidden_until(REGION).unwrap(),
+        Some(Bytes::new()),
+    );
     while let Some(row) = from {
         again.committer.commit_pending();
-        from = again.purge(REGION, found, &row, 7).unwrap();
+        from = again.reclaimer().purge(REGION, found, &row, 7).unwrap();
     }
     again.committer.commit_pending();
-    again.drop_clear(REGION).unwrap();
+    again.reclaimer().drop_clear(REGION).unwrap();
     assert_eq!(
         (members(&again, "k"), count(&again, "k"), stored(&again)),
         (vec!["beside".to_owned()], Some(1), 2)
@@ -505,30 +522,42 @@ impl World {
         for replica in [mine, theirs] {
             replica.committer.commit_pending();
         }
-        let snapshot = theirs.snapshot(REGION).unwrap().0;
-        let incarnation = mine.incarnation(REGION);
+        let snapshot = theirs.anti_entropy().snapshot(REGION).unwrap().0;
+        let incarnation = mine.anti_entropy().incarnation(REGION);
         let leaves = (0..LEAVES as u16).filter(|leaf| differs(mine, theirs, *leaf));
         let mut comparison =
-            Comparison::of(leaves.map(|leaf| mine.key_range_of_leaf(REGION, leaf)));
+            Comparison::of(leaves.map(|leaf| mine.anti_entropy().key_range_of_leaf(REGION, leaf)));
         loop {
             let rows = match comparison.next(mine, REGION, &snapshot).unwrap() {
                 Next::Ask(key_ranges) => comparison
-                    .hear(theirs.compare(REGION, &key_ranges, 100).unwrap())
+                    .receive(
+                        theirs
+                            .anti_entropy()
+                            .compare(REGION, &key_ranges, 100)
+                            .unwrap(),
+                    )
                     .unwrap(),
                 Next::Merge(rows) => rows,
                 Next::Done => break,
             };
-            mine.merge_rows(REGION, &rows, snapshot.known()).unwrap();
+            mine.anti_entropy()
+                .merge_rows(REGION, &rows, snapshot.known())
+                .unwrap();
         }
-        mine.join_copy(REGION, &snapshot, incarnation).unwrap();
+        mine.anti_entropy()
+            .join_copy(REGION, &snapshot, incarnation)
+            .unwrap();
         mine.committer.commit_pending();
     }
 
     /// Forgets clearings that all have seen.
     pub fn forget(&mut self, me: usize) {
         let clocks: Vec<Clock> = self.replicas.iter().map(clock).collect();
-        for head in self.replicas[me].ended(REGION) {
-            let clears = self.replicas[me].cleared(REGION, &head).unwrap();
+        for head in self.replicas[me].reclaimer().ended(REGION) {
+            let clears = self.replicas[me]
+                .reclaimer()
+                .cleared(REGION, &head)
+                .unwrap();
             let seen = |dot: &Dot, clear: &Clock| {
                 clocks
                     .iter()
@@ -536,14 +565,17 @@ impl World {
             };
             let knows_all = clocks
                 .iter()
-                .all(|clock| self.replicas[me].covers(REGION, clock));
-            let mut keeps = self.replicas[me].keeps_seen(REGION, &head).unwrap();
+                .all(|clock| self.replicas[me].reclaimer().covers(REGION, clock));
+            let mut keeps = self.replicas[me]
+                .reclaimer()
+                .keeps_seen(REGION, &head)
+                .unwrap();
             while keeps && knows_all && clears.iter().all(|(dot, clear)| seen(dot, clear)) {
                 let (more, commit) = self.replicas[me]
                     .take_off(REGION, &head, 0, 3, |delta, _| delta)
                     .unwrap();
                 commit
-                    .and_then(|commit| commit.told)
+                    .and_then(|commit| commit.replicated)
                     .into_iter()
                     .for_each(|delta| self.tell(me, delta));
                 keeps = more;
@@ -554,7 +586,7 @@ impl World {
                 .map(|(dot, _)| *dot)
                 .collect();
             let told = run(&self.replicas[me], |draft| {
-                draft.forget_clears(&head, &dots)
+                draft.editor().forget_clears(&head, &dots)
             })
             .unwrap()
             .1;
@@ -568,10 +600,14 @@ impl World {
     }
 
     fn live(&self, of: usize) -> BTreeSet<Dot> {
-        let rows = self.replicas[of].stored_rows(REGION).unwrap().into_iter();
+        let rows = self.replicas[of]
+            .reader()
+            .stored_rows(REGION)
+            .unwrap()
+            .into_iter();
         let rows = rows
             .filter(|row| RowKey::split(row).is_some_and(|(tag, _)| tag.role() != RowRole::Index));
-        let cells = rows.map(|row| self.replicas[of].cell(REGION, &row).unwrap());
+        let cells = rows.map(|row| self.replicas[of].reader().cell(REGION, &row).unwrap());
         cells
             .flat_map(|cell| {
                 cell.versions()
@@ -589,8 +625,9 @@ impl World {
         let state = replica.regions.lock(REGION);
         let mut tree = HashTree::new();
         for key in KEYS {
-            let head = replica.rows(&state).head(&row(key)).unwrap();
+            let head = replica.reader().rows(&state).head(&row(key)).unwrap();
             let counted = replica
+                .reader()
                 .rows(&state)
                 .recount(&row(key), &head, &head, &[])
                 .unwrap();
@@ -629,7 +666,7 @@ impl World {
 
 /// Members of sorted sets are found by their scores, and by no others.
 fn check_index(replica: &Replica, state: &RegionState, head: &Bytes) {
-    let mut row_source = replica.rows(state);
+    let mut row_source = replica.reader().rows(state);
     let mut rows = |tag| {
         row_source
             .range(
@@ -661,6 +698,7 @@ fn is_content(version: &Version) -> bool {
 fn differs(mine: &Replica, theirs: &Replica, leaf: u16) -> bool {
     let at = |replica: &Replica| {
         replica
+            .anti_entropy()
             .leaves(REGION, usize::from(leaf) / 32)
             .get(usize::from(leaf) % 32)
             .copied()
@@ -697,8 +735,8 @@ fn check_losses(seeds: std::ops::Range<u64>) {
             world.check_facts(of);
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");
             assert_eq!(
-                world.replicas[of].digest(REGION).0,
-                world.replicas[0].digest(REGION).0,
+                world.replicas[of].reclaimer().digest(REGION).0,
+                world.replicas[0].reclaimer().digest(REGION).0,
                 "seed {seed}"
             );
         }
@@ -714,7 +752,7 @@ fn check_losses(seeds: std::ops::Range<u64>) {
         for of in 0..3 {
             world.check_facts(of);
             assert!(
-                world.replicas[of].ended(REGION).is_empty(),
+                world.replicas[of].reclaimer().ended(REGION).is_empty(),
                 "seed {seed}, replica {of}"
             );
             assert_eq!(world.live(of), wanted, "seed {seed}, replica {of}");
@@ -728,9 +766,17 @@ fn known_is_what_a_peer_may_say_of_a_row() {
     let (_, replica) = new(1);
     (0..40).for_each(|n| drop(add(&replica, "k", &format!("{n}")).unwrap()));
     let element = RowKey::element(&row("k"), SET.tag(), b"7");
-    let dots: Vec<Dot> = replica.cell(REGION, &element).unwrap().dots().collect();
+    let dots: Vec<Dot> = replica
+        .reader()
+        .cell(REGION, &element)
+        .unwrap()
+        .dots()
+        .collect();
     run(&replica, |draft| draft.remove(b"k")).unwrap();
-    let answer = replica.answer(REGION, &element, &dots).unwrap();
+    let answer = replica
+        .anti_entropy()
+        .answer(REGION, &element, &dots)
+        .unwrap();
     assert_eq!(
         (answer.change.superseded.to_vec(), answer.unseen.len()),
         (dots.clone(), 0)

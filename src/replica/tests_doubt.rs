@@ -43,7 +43,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
     let mut seen = Seen::default();
     seen.note(Dot::new(dot.actor, 1), dot.counter, 3);
     let named: Clock = [dot].into_iter().collect();
-    let (snapshot, _) = replica.snapshot(REGION)?;
+    let (snapshot, _) = replica.anti_entropy().snapshot(REGION)?;
     let incarnation = snapshot.incarnation;
     let apply = |delta: Delta| replica.apply(&delta, 0, false).map(drop);
     let new = |payload| apply(change([version(other, payload)], &[]));
@@ -81,8 +81,12 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
         9 => replica
             .keep(OWNER, &change([value(dot)], &[]), 0, false)
             .map(drop),
-        10 => replica.answer(REGION, &row("k"), &[dot]).map(drop),
+        10 => replica
+            .anti_entropy()
+            .answer(REGION, &row("k"), &[dot])
+            .map(drop),
         11 => replica
+            .anti_entropy()
             .merge_rows(
                 REGION,
                 &[(row("k"), Cell::of([value(dot)]))],
@@ -95,10 +99,12 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
                 ..snapshot
             };
             replica
+                .anti_entropy()
                 .merge_rows(REGION, &[(row("k"), Cell::default())], peer.known())
                 .map(drop)
         }
         13 => replica
+            .anti_entropy()
             .join_copy(
                 REGION,
                 &Snapshot {
@@ -109,6 +115,7 @@ fn say(replica: &Replica, which: usize, dot: Dot) -> Result<(), Fault> {
             )
             .map(drop),
         14 => replica
+            .anti_entropy()
             .join_copy(
                 REGION,
                 &Snapshot {
@@ -186,6 +193,7 @@ fn a_question_may_cause_doubt_and_an_answer_without_dots_does_not() {
     );
     let (_, replica) = new(1);
     replica
+        .anti_entropy()
         .reply(REGION, &row("k"), &RowAnswer::default())
         .unwrap();
     assert!(!replica.identity().is_doubted());

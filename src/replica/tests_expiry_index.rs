@@ -18,7 +18,7 @@ enum Step {
     /// All but so many deadlines are spilled.
     Spill(u64),
     /// A turn of the reaper looks for one key, and reaps nothing.
-    Look,
+    ReadKeys,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -32,7 +32,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Tell),
         1 => Just(Step::Restart),
         2 => (0..3u64).prop_map(Step::Spill),
-        2 => Just(Step::Look),
+        2 => Just(Step::ReadKeys),
     ]
 }
 
@@ -63,8 +63,8 @@ impl Side {
                 .drain(..)
                 .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
-            Step::Spill(kept) => self.replica.spill_deadlines(kept * 8 * 32),
-            Step::Look => drop(self.replica.expired(REGION, now, 1).unwrap()),
+            Step::Spill(kept) => self.replica.reclaimer().spill_deadlines(kept * 8 * 32),
+            Step::ReadKeys => drop(self.replica.reclaimer().expired(REGION, now, 1).unwrap()),
             _ => self.change(step, key, now),
         }
         self.replica.committer.commit_pending();
@@ -86,7 +86,8 @@ impl Side {
             .replica
             .update(REGION, now, change, Some(|delta, _| delta))
             .unwrap();
-        self.untold.extend(commit.and_then(|commit| commit.told));
+        self.untold
+            .extend(commit.and_then(|commit| commit.replicated));
     }
 
     /// Takes the reaper's turns until the index says that nothing is due; answers the keys that they found.
@@ -96,7 +97,7 @@ impl Side {
             if !(1..now).contains(&self.replica.tally(REGION).next_deadline) {
                 return reaped;
             }
-            for expired in self.replica.expired(REGION, now, 2).unwrap() {
+            for expired in self.replica.reclaimer().expired(REGION, now, 2).unwrap() {
                 self.change(Step::Reap, str::from_utf8(&expired.key).unwrap(), now);
                 reaped.insert(expired.key);
             }
@@ -149,7 +150,7 @@ proptest! {
             prop_assert!(side.scan(until).is_empty());
             prop_assert!(first == 0 || has_spilled || !side.scan(first + 1).is_empty());
             for now in &moments {
-                let found = side.replica.expired(REGION, *now, usize::MAX).unwrap();
+                let found = side.replica.reclaimer().expired(REGION, *now, usize::MAX).unwrap();
                 let mut keys: BTreeSet<_> = found.iter().map(|expired| expired.key.clone()).collect();
                 prop_assert_eq!(found.len(), keys.len(), "each once");
                 if has_spilled {
@@ -171,7 +172,7 @@ fn spilled_deadlines_take_no_entries_and_their_keys_are_reaped_in_time() {
     for key in 0..600 {
         side.change(Step::Set(Some(10 + key)), &name(key), 0);
     }
-    side.replica.spill_deadlines(50 * 8 * 32);
+    side.replica.reclaimer().spill_deadlines(50 * 8 * 32);
     let entries = |side: &Side| side.replica.regions.lock(REGION).expiry_index.entries();
     assert_eq!((entries(&side), side.replica.ends(REGION).keys), (50, 600));
     assert_eq!(
@@ -209,8 +210,15 @@ fn what_is_due_is_found_without_a_look_at_what_is_not() {
         .expiry_index
         .due(20, usize::MAX);
     assert_eq!(due.len(), 10, "so many places are looked at");
-    assert_eq!(replica.expired(REGION, 20, usize::MAX).unwrap().len(), 10);
-    assert_eq!(replica.expired(REGION, 20, 4).unwrap().len(), 4);
+    assert_eq!(
+        replica
+            .reclaimer()
+            .expired(REGION, 20, usize::MAX)
+            .unwrap()
+            .len(),
+        10
+    );
+    assert_eq!(replica.reclaimer().expired(REGION, 20, 4).unwrap().len(), 4);
     assert_eq!(replica.tally(REGION).next_deadline, 10);
 }
 
@@ -242,20 +250,20 @@ fn range_tombstones_that_were_shed_are_listed_again_until_all_are_gone() {
         run(&replica, add).unwrap();
         run(&replica, |draft| draft.remove(&key)).unwrap();
     }
-    let all = replica.ended(REGION);
-    replica.shed();
-    assert_eq!((all.len(), replica.ended(REGION).len()), (7, 1));
+    let all = replica.reclaimer().ended(REGION);
+    replica.reclaimer().shed();
+    assert_eq!((all.len(), replica.reclaimer().ended(REGION).len()), (7, 1));
     let mut listed = BTreeSet::new();
     for _ in 0..7 {
         collections::sweep(&replica);
-        for head in replica.ended(REGION) {
-            let clears = replica.cleared(REGION, &head).unwrap();
+        for head in replica.reclaimer().ended(REGION) {
+            let clears = replica.reclaimer().cleared(REGION, &head).unwrap();
             let dots: Vec<_> = clears.iter().map(|(dot, _)| *dot).collect();
-            run(&replica, |draft| draft.forget_clears(&head, &dots)).unwrap();
+            run(&replica, |draft| draft.editor().forget_clears(&head, &dots)).unwrap();
             listed.insert(head);
         }
-        assert_eq!(replica.ended(REGION), Vec::<Bytes>::new());
-        replica.relist().unwrap();
+        assert_eq!(replica.reclaimer().ended(REGION), Vec::<Bytes>::new());
+        replica.reclaimer().relist().unwrap();
     }
     assert_eq!(listed, all.into_iter().collect());
 }

@@ -139,7 +139,7 @@ fn a_coordinator_that_stands_in_keeps_a_hint_while_it_tells() {
     let (_, commit) = replica
         .update(REGION, 0, |draft| write(draft, "k", "v"), Some(tell))
         .unwrap();
-    let (delta, ticket) = commit.unwrap().told.unwrap().unwrap();
+    let (delta, ticket) = commit.unwrap().replicated.unwrap().unwrap();
     replica.committer.commit_pending();
     assert!(ticket <= replica.committer.committed());
     assert_eq!(

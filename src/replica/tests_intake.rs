@@ -33,13 +33,14 @@ fn what_a_failed_commit_left_in_memory_is_shown_to_nobody() {
     assert_eq!(text(&replica, "old").as_deref(), Some("stored"));
     assert_eq!(text(&replica, "gone").as_deref(), Some("stored"));
     assert_eq!(text(&replica, "new"), None);
-    let (keys, _) = replica.scan(REGION, 0, 10, 0, None).unwrap();
+    let (keys, _) = replica.reader().scan(REGION, 0, 10, 0, None).unwrap();
     assert_eq!(keys.len(), 2);
     assert!(no_writes(change(&replica, |draft| write(
         draft, "late", "x"
     ))));
     assert!(
-        no_writes(replica.snapshot(REGION)) && no_writes(replica.answer(REGION, &row("old"), &[]))
+        no_writes(replica.anti_entropy().snapshot(REGION))
+            && no_writes(replica.anti_entropy().answer(REGION, &row("old"), &[]))
     );
     assert!(
         no_writes(replica.apply(&Delta::new(REGION), 0, false)) && no_writes(replica.checkpoint())
@@ -71,8 +72,8 @@ fn a_region_whose_clear_never_reached_the_store_is_not_read() {
     replica.committer.commit_pending();
     assert!(no_writes(replica.view(REGION, 0, |view| view.text(b"k"))));
     assert!(
-        no_writes(replica.cell(REGION, &row("k")))
-            && no_writes(replica.scan(REGION, 0, 10, 0, None))
+        no_writes(replica.reader().cell(REGION, &row("k")))
+            && no_writes(replica.reader().scan(REGION, 0, 10, 0, None))
     );
     store.heal();
     assert_eq!(text(&open(&store, 2), "k").as_deref(), Some("v"));
@@ -119,7 +120,7 @@ fn with_little_room_peers_and_deletions_go_on_and_with_less_nothing_does() {
         no_writes(replica.apply(&delta, 0, false)) && no_writes(replica.clear(REGION, false, drop))
     );
     assert!(
-        replica.intake().check_sound().is_ok() && replica.snapshot(REGION).is_ok(),
+        replica.intake().check_sound().is_ok() && replica.anti_entropy().snapshot(REGION).is_ok(),
         "what is stored is told"
     );
     replica.intake().set(Intake::All, "");

@@ -77,12 +77,12 @@ proptest! {
                 apply(peer, &delta);
             }
         }
-        let mut known: BTreeSet<Dot> = sides[0].cell(REGION, &row("k")).unwrap().dots().collect();
+        let mut known: BTreeSet<Dot> = sides[0].reader().cell(REGION, &row("k")).unwrap().dots().collect();
         let Some((delta, conditional)) = perform(&sides[0], deed) else { return Ok(()) };
         prop_assert_eq!(conditional, !matches!(deed, Deed::Set));
         known.extend(delta.rows[0].1.new.iter().map(|version| version.dot));
         let applied = sides[1].apply(&delta, 0, conditional).unwrap();
-        let after = sides[1].cell(REGION, &row("k")).unwrap();
+        let after = sides[1].reader().cell(REGION, &row("k")).unwrap();
         prop_assert!(applied.conflict == (conditional && surprises(deed, &known, &after)), "{delta:?} {after:?}");
         let again = sides[1].apply(&delta, 0, conditional).unwrap();
         prop_assert_eq!(again.conflict, applied.conflict, "as often as it is asked");
@@ -98,7 +98,12 @@ fn an_earlier_part_of_a_run_is_nothing_that_a_command_had_not_seen() {
     let (delta, _) = perform(&one, Deed::Expire).unwrap();
     assert!(!other.apply(&delta, 0, true).unwrap().conflict);
     assert_eq!(
-        other.cell(REGION, &row("k")).unwrap().versions().len(),
+        other
+            .reader()
+            .cell(REGION, &row("k"))
+            .unwrap()
+            .versions()
+            .len(),
         3,
         "it never heard of the second"
     );
@@ -173,7 +178,11 @@ fn what_was_made_of_an_appended_word_is_no_rival_of_it_although_what_came_betwee
     append(&other, "2;");
     apply(&one, &append(&other, "3;"));
     assert_eq!(
-        one.cell(REGION, &row("k")).unwrap().versions().len(),
+        one.reader()
+            .cell(REGION, &row("k"))
+            .unwrap()
+            .versions()
+            .len(),
         2,
         "until the gap is filled"
     );
@@ -193,8 +202,11 @@ fn whatever_others_did_counts_as_learned_also_if_nothing_is_left_of_it() {
     let attempt = last(&set(&one, "k", "again"));
     assert!(!one.has_learned_since(REGION, attempt), "it knew of that");
     apply(&other, &set(&one, "k", "told"));
-    let snapshot = || other.snapshot(REGION).unwrap().0;
-    let joined = |peer: &Snapshot| one.join_copy(REGION, peer, one.incarnation(REGION));
+    let snapshot = || other.anti_entropy().snapshot(REGION).unwrap().0;
+    let joined = |peer: &Snapshot| {
+        one.anti_entropy()
+            .join_copy(REGION, peer, one.anti_entropy().incarnation(REGION))
+    };
     joined(&snapshot()).unwrap().unwrap();
     assert!(
         !one.has_learned_since(REGION, attempt),
@@ -235,7 +247,7 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
         .update_again(REGION, 0, &attempt, nx, Some(|delta, _| delta))
         .unwrap();
     assert!(!won);
-    let withdrawal = commit.unwrap().told.unwrap();
+    let withdrawal = commit.unwrap().replicated.unwrap();
     // In either order, and for replicas that the attempt never reached.
     for first in [true, false] {
         let third = new(3).1;
@@ -244,7 +256,15 @@ fn the_loser_of_two_set_nx_withdraws_and_answers_so() {
         apply(&third, &withdrawal);
         apply(&third, &attempt);
         assert_eq!(text(&third, "k").as_deref(), Some("theirs"));
-        assert_eq!(third.cell(REGION, &row("k")).unwrap().versions().len(), 1);
+        assert_eq!(
+            third
+                .reader()
+                .cell(REGION, &row("k"))
+                .unwrap()
+                .versions()
+                .len(),
+            1
+        );
     }
 }
 
@@ -261,8 +281,16 @@ fn a_second_attempt_replaces_what_the_first_had_replaced_for_those_who_never_hea
     let (_, commit) = one
         .update_again::<_, _, Fault>(REGION, 0, &attempt, again, Some(|delta, _| delta))
         .unwrap();
-    apply(&third, &commit.unwrap().told.unwrap());
-    assert_eq!(third.cell(REGION, &row("k")).unwrap().versions().len(), 1);
+    apply(&third, &commit.unwrap().replicated.unwrap());
+    assert_eq!(
+        third
+            .reader()
+            .cell(REGION, &row("k"))
+            .unwrap()
+            .versions()
+            .len(),
+        1
+    );
     assert_eq!(text(&third, "k").as_deref(), Some("second"));
 }
 
@@ -281,7 +309,7 @@ fn increments_are_not_withdrawn_and_what_a_withdrawn_value_had_seen_of_them_is_n
     let (_, commit) = one
         .update_again::<_, _, Fault>(REGION, 0, &attempt, nothing, Some(|delta, _| delta))
         .unwrap();
-    let withdrawal = commit.unwrap().told.unwrap();
+    let withdrawal = commit.unwrap().replicated.unwrap();
     apply(&one, &incr(&other, "m", 2));
     assert_eq!(text(&one, "m").as_deref(), Some("2"));
     apply(&other, &attempt);

@@ -6,6 +6,7 @@ use super::*;
 fn missing(pulling: &Pulling, peer: &Replica) -> Vec<Bytes> {
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
+        .anti_entropy()
         .held(REGION, &leaves, &Bytes::new(), &pulling.due())
         .unwrap();
     pulling.missing(&held.rows).unwrap()
@@ -19,15 +20,21 @@ fn what_another_peer_says_to_be_gone_is_not_missing() {
     apply(&deleted, &set(&holds, "k", "v"));
     run(&deleted, |draft| draft.remove(b"k")).unwrap();
     set(&holds, "l", "v");
-    let theirs = Arc::new(holds.snapshot(REGION).unwrap().0);
+    let theirs = Arc::new(holds.anti_entropy().snapshot(REGION).unwrap().0);
     let pulling = me.begin_pull(REGION, &theirs);
     assert_eq!(missing(&pulling, &holds), [row("k"), row("l")]);
 
-    let other = Arc::new(deleted.snapshot(REGION).unwrap().0);
+    let other = Arc::new(deleted.anti_entropy().snapshot(REGION).unwrap().0);
     let its_own = me.begin_pull(REGION, &other);
     its_own.note_proven();
     assert!(
-        me.join(REGION, &other, me.incarnation(REGION), other.incarnation)
+        me.anti_entropy()
+            .join(
+                REGION,
+                &other,
+                me.anti_entropy().incarnation(REGION),
+                other.incarnation
+            )
             .unwrap()
             .is_some()
     );
@@ -39,12 +46,16 @@ fn what_another_peer_says_to_be_gone_is_not_missing() {
 fn what_the_store_has_not_got_since_it_failed_is_not_missing() {
     let ((store, me), (_, peer)) = (new(1), new(2));
     let (me, delta) = (Arc::new(me), set(&peer, "k", "v"));
-    let pulling = me.begin_pull(REGION, &Arc::new(peer.snapshot(REGION).unwrap().0));
+    let pulling = me.begin_pull(
+        REGION,
+        &Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0),
+    );
     store.fail_writes("no space left");
     me.apply(&delta, 0, false).unwrap();
     me.committer.commit_pending();
     let leaves = (0..LEAVES as u16).collect();
     let held = peer
+        .anti_entropy()
         .held(REGION, &leaves, &Bytes::new(), &pulling.due())
         .unwrap();
     assert!(pulling.missing(&held.rows).is_err(), "it had come");

@@ -4,7 +4,7 @@ use super::*;
 
 /// What is kept of places in the order of the rows that are kin to this one is what a walk finds.
 pub(super) fn check_ranks(replica: &Replica, state: &RegionState, kin: &Bytes) {
-    let (mut row_source, mut ranks) = (replica.rows(state), state.ranks.borrow_mut());
+    let (mut row_source, mut ranks) = (replica.reader().rows(state), state.ranks.borrow_mut());
     let (mut there, (first, end)) = (Vec::new(), RowKey::kin_of(kin).unwrap());
     let each = |row: &Bytes| {
         there.push(row.clone());
@@ -88,7 +88,7 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
     let kin = RowKey::element(&row("k"), SET.tag(), b"");
     let turn = || {
         let state = replica.regions.lock(REGION);
-        replica.turn(&state, REGION, 0, |view| view.row_at_rank(&kin, 70))
+        replica.try_read(&state, |rows| rows.at_rank(&kin, 70))
     };
     while let (found, true) = turn() {
         assert!(matches!(found, Err(Fault::Uncounted)), "{found:?}");
@@ -110,7 +110,7 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
 }
 
 fn check_places(
-    look: &mut impl Look,
+    look: &mut impl ReadKeys,
     there: &BTreeSet<String>,
     rng: &mut Rng,
 ) -> Result<(), Fault> {

@@ -20,9 +20,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::capacity::DiskCapacity;
 use super::damage::is_loss;
 use super::format::sync_dir;
-use super::room::Room;
 use super::{Damage, DamagedPart, StoreError};
 
 const BLOCK: usize = 4096;
@@ -115,11 +115,11 @@ impl BlobFiles {
 impl Blobs for BlobFiles {
     fn create(&self, id: u64, len: usize) -> Result<Box<dyn BlobWriter>, StoreError> {
         // A full disk would end the write-ahead log, and all other writes with it.
-        if let Ok(Room { free, size }) = Room::at(&self.dir)
+        if let Ok(DiskCapacity { free, size }) = DiskCapacity::at(&self.dir)
             && free.saturating_sub(len as u64) < (size / 20).min(1 << 30)
         {
             let why = format!("the disk has no room for a value of {len} bytes");
-            return Err(StoreError::NoRoom(why.into()));
+            return Err(StoreError::NoSpace(why.into()));
         }
         let file = File::create_new(self.path(id)).map_err(unwritten)?;
         Ok(Box::new(FileWriter {
@@ -246,7 +246,7 @@ fn checksum(id: u64, block: u64, data: &[u8]) -> [u8; SUM] {
 }
 
 fn unwritten(error: io::Error) -> StoreError {
-    StoreError::NoRoom(format!("a large value cannot be written: {error}").into())
+    StoreError::NoSpace(format!("a large value cannot be written: {error}").into())
 }
 
 #[cfg(test)]

@@ -13,16 +13,16 @@ const SMALLEST: u64 = 256 << 10;
 
 /// The size and free space of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskCapacity {
     /// Bytes that this process may still write.
     pub free: u64,
     /// Bytes that the disk has.
     pub size: u64,
 }
 
-impl Room {
+impl DiskCapacity {
     /// Measures the disk that holds `path`, or will once it is created.
-    pub fn at(path: &Path) -> io::Result<Room> {
+    pub fn at(path: &Path) -> io::Result<DiskCapacity> {
         let there = path
             .ancestors()
             .find(|path| path.exists())
@@ -34,7 +34,7 @@ impl Room {
         };
         let stat = rustix::fs::statvfs(there)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(Room {
+        Ok(DiskCapacity {
             free: bytes(stat.f_bavail),
             size: bytes(stat.f_blocks),
         })
@@ -58,19 +58,19 @@ mod tests {
     #[test]
     fn a_directory_that_is_not_there_yet_has_the_room_of_the_one_that_it_will_lie_in() {
         let dir = tempfile::tempdir().unwrap();
-        let here = Room::at(dir.path()).unwrap();
-        let below = Room::at(&dir.path().join("a/b")).unwrap();
+        let here = DiskCapacity::at(dir.path()).unwrap();
+        let below = DiskCapacity::at(&dir.path().join("a/b")).unwrap();
         assert!(here.size > 0 && here.size == below.size && here.free <= here.size);
         assert_eq!(
-            Room::at(Path::new("not-there")).unwrap().size,
-            Room::at(Path::new(".")).unwrap().size
+            DiskCapacity::at(Path::new("not-there")).unwrap().size,
+            DiskCapacity::at(Path::new(".")).unwrap().size
         );
     }
 
     #[test]
     fn parts_of_a_store_become_smaller_with_the_room_that_is_left() {
         let part = |free| {
-            Room {
+            DiskCapacity {
                 free,
                 size: 1 << 40,
             }

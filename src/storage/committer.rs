@@ -36,7 +36,6 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -45,15 +44,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::waiters::Waiters;
 use super::{Batch, Change, Durability, Staged, Store, StoreError, notes};
 use crate::base::invariant::{self, enforce};
+use crate::base::timeouts::storage::{COMMIT_DELAY, SYNC_INTERVAL};
 
 /// Bytes that may be queued before [`Committer::over_limit`] says so. Twice what a sick disk of 30 MB/s does in a second.
 const DEFAULT_LIMIT_BYTES: usize = 64 * 1024 * 1024;
-
-/// How often [`Committer::run_sync`] syncs under [`SyncPolicy::EverySec`].
-const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long a submission may go without a waiter to lead its commit before the thread takes it.
-const TICK: Duration = Duration::from_millis(5);
 
 /// Ticks without a submission after which the thread in [`Committer::run`] sleeps until it is rung for.
 const IDLE_TICKS: u32 = 40;
@@ -618,7 +612,7 @@ impl Inner {
             idle = if seen == queue.last { idle + 1 } else { 0 };
             seen = queue.last;
             if self.waiters_lead() && (idle < IDLE_TICKS || !queue.is_empty()) {
-                self.bell.wait_for(&mut queue, TICK);
+                self.bell.wait_for(&mut queue, COMMIT_DELAY);
             } else {
                 queue.sleeping = true;
                 self.bell.wait(&mut queue);

@@ -27,18 +27,18 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use self::layers::{FrozenLayers, Layers, Merged, MergedBack};
+use self::layers::{FrozenLayers, Layers, Merged};
 use self::sorting::Unsorted;
 use super::blobs::BlobFiles;
+use super::capacity::DiskCapacity;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, Fingerprint, OpenError, boot_id};
 use super::memtable::{Memtable, Rows};
-use super::room::Room;
 use super::segment;
 use super::staged::{self, Stage, StagedFile};
 use super::tables::Tables;
@@ -47,18 +47,12 @@ use super::{
     Batch, Blobs, Change, Damage, Durability, FileCheck, Frozen, MAX_ROW_KEY_BYTES, RESERVED_KEY,
     Scroll, Space, Staged, Store, StoreError, StoreUsage, Visitor, aside,
 };
-
-/// How often the merge thread checks whether tables need merging.
-const MERGE_PAUSE: Duration = Duration::from_millis(500);
-
-/// A store of which no segment was full for so long is idle.
-const QUIET: Duration = Duration::from_secs(10);
+use crate::base::timeouts::storage::{
+    FLUSH_RECHECK, MERGE_INTERVAL, STAGED_FLUSH_WAIT, STORE_IDLE_AFTER,
+};
 
 /// Fewer removed rows than this take too little memory to matter.
 const MANY_REMOVED: usize = 10_000;
-
-/// How often the flush thread checks whether merging has caught up.
-const PAUSE: Duration = Duration::from_millis(50);
 
 /// A [`Store`] in a data directory, with its sort, flush and merge threads.
 pub struct DiskStore {
@@ -88,7 +82,7 @@ struct Shared {
     /// Rung, with `stopping`, when there may be something to flush.
     work: Condvar,
     /// Rung, with the right to append, when a segment has been flushed.
-    room: Condvar,
+    flushed: Condvar,
 }
 
 impl DiskStore {
@@ -158,9 +152,9 @@ impl DiskStore {
             failed: OnceLock::new(),
             stopping: Mutex::new(false),
             work: Condvar::new(),
-            room: Condvar::new(),
+            flushed: Condvar::new(),
         });
-        shared.note_room();
+        shared.fit_segment_size();
         Ok(DiskStore {
             shared,
             blobs: Arc::new(blobs),
@@ -260,9 +254,9 @@ impl Store for DiskStore {
         batch.iter().try_for_each(Change::check)?;
         self.shared.alive()?;
         let file = StagedFile::write(self.shared.wal.dir(), batch).map_err(|error| {
-            StoreError::NoRoom(format!("a large change cannot be written: {error}").into())
+            StoreError::NoSpace(format!("a large change cannot be written: {error}").into())
         })?;
-        self.shared.await_room_for_staged();
+        self.shared.await_flushes_for_staged();
         Ok(Staged(Stage::File(Box::new(file))))
     }
 
@@ -292,8 +286,8 @@ impl Store for DiskStore {
 
     fn begin_flush(&self) {
         let mut writer = self.shared.wal.writer();
-        let has_room = self.shared.rows.read().sealed.len() < self.shared.options.segments_waiting;
-        if has_room && !writer.is_empty() {
+        let has_space = self.shared.rows.read().sealed.len() < self.shared.options.segments_waiting;
+        if has_space && !writer.is_empty() {
             // A failure is recorded, and the next write returns it.
             let _ = self.shared.seal(&mut writer);
         }
@@ -335,7 +329,7 @@ impl Store for DiskStore {
         let written = self.shared.wal.len();
         let rows = self.shared.rows.read();
         let waiting: u64 = rows.sealed.iter().map(|sealed| sealed.bytes).sum();
-        let tables = self.shared.tables.usage(self.shared.room());
+        let tables = self.shared.tables.usage(self.shared.capacity());
         let wal_bytes = written.saturating_add(waiting);
         StoreUsage {
             disk_bytes: tables.disk_bytes + wal_bytes + self.blobs.disk_bytes(),
@@ -412,14 +406,13 @@ impl Shared {
 
     /// A staged batch fills up to two segments at once. Its writer waits for flushes, so that the others do not have to.
     /// Under a load that never lets them catch up, it takes its turn after a while.
-    fn await_room_for_staged(&self) {
-        let began = Instant::now();
+    fn await_flushes_for_staged(&self) {
         let most = self.options.segments_waiting.saturating_sub(2);
-        while self.rows.read().sealed.len() > most
-            && began.elapsed() < QUIET
-            && self.alive().is_ok()
-        {
-            thread::sleep(PAUSE / 10);
+        let must_wait = || self.rows.read().sealed.len() > most && self.alive().is_ok();
+        if must_wait() {
+            let mut writer = self.wal.writer();
+            self.flushed
+                .wait_while_for(&mut writer, |_| must_wait(), STAGED_FLUSH_WAIT);
         }
     }
 
@@ -435,7 +428,7 @@ impl Shared {
     fn seal(&self, writer: &mut MutexGuard<'_, Writer>) -> Result<(), StoreError> {
         while self.rows.read().sealed.len() >= self.options.segments_waiting {
             self.alive()?;
-            self.room.wait(writer);
+            self.flushed.wait(writer);
         }
         self.alive()?;
         let (marker, bytes) = self
@@ -465,19 +458,28 @@ impl Shared {
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let none = !to.is_empty() && from >= to;
-        let (layers, snapshot) = {
-            let rows = self.sorted();
-            (
-                if none {
-                    Vec::new()
-                } else {
-                    rows.range(space, from, to)
-                },
-                self.tables.snapshot(),
-            )
+        let (layers, tables) = self.layers_and_tables(space, from, to);
+        Merged::new(layers, tables)
+    }
+
+    fn layers_and_tables(
+        &self,
+        space: Space,
+        from: &[u8],
+        to: &[u8],
+    ) -> (
+        Vec<Rows>,
+        impl DoubleEndedIterator<Item = Result<(Bytes, Bytes), StoreError>> + use<>,
+    ) {
+        let rows = self.sorted();
+        let layers = if !to.is_empty() && from >= to {
+            Vec::new()
+        } else {
+            rows.range(space, from, to)
         };
-        Merged::new(layers, self.tables.rows(&snapshot, space, from, to))
+        let snapshot = self.tables.snapshot();
+        drop(rows);
+        (layers, self.tables.rows(&snapshot, space, from, to))
     }
 
     /// Like `merged`, in descending order.
@@ -487,20 +489,9 @@ impl Shared {
         from: &[u8],
         to: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, Bytes), StoreError>> + use<> {
-        let none = !to.is_empty() && from >= to;
-        let (layers, snapshot) = {
-            let rows = self.sorted();
-            (
-                if none {
-                    Vec::new()
-                } else {
-                    rows.range(space, from, to)
-                },
-                self.tables.snapshot(),
-            )
-        };
+        let (layers, tables) = self.layers_and_tables(space, from, to);
         let layers = layers.into_iter().map(Rows::back).collect();
-        MergedBack::new(layers, self.tables.rows(&snapshot, space, from, to).rev())
+        Merged::new(layers, tables.rev())
     }
 
     /// The carrier's life: a spare segment ahead of the writer, then the oldest full one into the tables.
@@ -510,7 +501,7 @@ impl Shared {
                 .unwrap_or_else(|_| Err("carrying rows over panicked".into()));
             if let Err(reason) = done {
                 self.fail(format!("rows cannot be written into tables: {reason}"));
-                return self.ring_for_room();
+                return self.notify_flushed();
             }
         }
     }
@@ -529,7 +520,7 @@ impl Shared {
             match self.wal.try_writer().map(|writer| writer.has_spare()) {
                 Some(false) => return Some(None),
                 Some(true) if oldest.is_none() => self.work.wait(&mut stopping),
-                _ => drop(self.work.wait_for(&mut stopping, PAUSE)),
+                _ => drop(self.work.wait_for(&mut stopping, FLUSH_RECHECK)),
             }
         }
     }
@@ -546,7 +537,7 @@ impl Shared {
         self.wal
             .remove(gone.marker.segment)
             .map_err(|e| e.to_string())?;
-        self.ring_for_room();
+        self.notify_flushed();
         let staged = gone.staged.map(|it| staged::path_of(self.wal.dir(), it));
         staged
             .map_or(Ok(()), std::fs::remove_file)
@@ -555,38 +546,38 @@ impl Shared {
 
     /// Merges tables and makes room as long as the store is open.
     fn merge(&self) {
-        let mut looked = Instant::now();
+        let mut checked_at = Instant::now();
         let mut written = 0;
-        let mut looked_at = 0;
+        let mut checked_len = 0;
         while self.pause() && self.alive().is_ok() {
             let before = std::mem::replace(&mut written, self.wal.writer().len());
-            if before == written && looked_at != written {
-                looked_at = written;
+            if before == written && checked_len != written {
+                checked_len = written;
                 self.seal_what_was_removed();
             }
-            if looked.elapsed() >= QUIET {
-                looked = Instant::now();
+            if checked_at.elapsed() >= STORE_IDLE_AFTER {
+                checked_at = Instant::now();
                 self.seal_what_removes_much();
             }
             if let Err(reason) = self.tidy() {
                 self.fail(format!("tables cannot be merged: {reason}"));
-                return self.ring_for_room();
+                return self.notify_flushed();
             }
         }
     }
 
-    fn note_room(&self) {
+    fn fit_segment_size(&self) {
         self.segment_bytes.store(
-            self.room().part().min(self.options.segment_bytes),
+            self.capacity().part().min(self.options.segment_bytes),
             Ordering::Relaxed,
         );
     }
 
     fn tidy(&self) -> Result<(), String> {
-        self.note_room();
-        let busy = || self.sealed_at.lock().elapsed() < QUIET;
+        self.fit_segment_size();
+        let busy = || self.sealed_at.lock().elapsed() < STORE_IDLE_AFTER;
         self.tables
-            .tidy(&|| self.room(), &|| *self.stopping.lock(), &busy)
+            .tidy(&|| self.capacity(), &|| *self.stopping.lock(), &busy)
     }
 
     /// What was removed is gone from the disk only when the tables know of it. On an idle node the segment that says so would
@@ -601,7 +592,10 @@ impl Shared {
                 )
             };
             let replaced = self.tables.replaced_by(space, rows, count);
-            replaced > 0 && self.tables.is_stale(space, replaced, self.room(), false)
+            replaced > 0
+                && self
+                    .tables
+                    .is_stale(space, replaced, self.capacity(), false)
         });
         let mut writer = self.wal.writer();
         if removes_much && self.can_rotate(&writer) {
@@ -633,8 +627,8 @@ impl Shared {
     }
 
     /// A disk that does not say how much room it has is taken to have enough.
-    fn room(&self) -> Room {
-        Room::at(&self.path).unwrap_or(Room {
+    fn capacity(&self) -> DiskCapacity {
+        DiskCapacity::at(&self.path).unwrap_or(DiskCapacity {
             free: u64::MAX,
             size: u64::MAX,
         })
@@ -644,15 +638,15 @@ impl Shared {
     fn pause(&self) -> bool {
         let mut stopping = self.stopping.lock();
         if !*stopping {
-            self.work.wait_for(&mut stopping, MERGE_PAUSE);
+            self.work.wait_for(&mut stopping, MERGE_INTERVAL);
         }
         !*stopping
     }
 
-    fn ring_for_room(&self) {
+    fn notify_flushed(&self) {
         // Between its look and its sleep a waiter has the right to append.
         drop(self.wal.writer());
-        self.room.notify_all();
+        self.flushed.notify_all();
     }
 
     fn alive(&self) -> Result<(), StoreError> {
@@ -660,9 +654,11 @@ impl Shared {
     }
 
     fn fail(&self, reason: String) -> StoreError {
-        self.failed
-            .get_or_init(|| StoreError::Failed(reason.into()))
-            .clone()
+        let error = self
+            .failed
+            .get_or_init(|| StoreError::Failed(reason.into()));
+        self.flushed.notify_all();
+        error.clone()
     }
 }
 

@@ -523,20 +523,14 @@ fn exists(path: &Path) -> Result<bool, OpenError> {
 
 fn remove_file(path: &Path) -> Result<(), OpenError> {
     match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io {
-            path: path.to_owned(),
-            source: e,
-        }),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::io(path)(e)),
         _ => Ok(()),
     }
 }
 
 fn remove_dir(path: &Path) -> Result<(), OpenError> {
     match fs::remove_dir_all(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::Io {
-            path: path.to_owned(),
-            source: e,
-        }),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(OpenError::io(path)(e)),
         _ => Ok(()),
     }
 }

@@ -30,7 +30,7 @@ use super::Space;
 use branch::{Begins, Branch};
 use guide::Neighbours;
 use leaf::Leaf;
-pub(super) use rows::{Rows, RowsBack};
+pub(super) use rows::{RowCursor, Rows};
 
 /// Most leaves of a group.
 const GROUP_LEAVES: usize = 128;

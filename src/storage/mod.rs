@@ -23,6 +23,7 @@
 pub mod aside;
 pub mod backup;
 mod blobs;
+pub mod capacity;
 pub mod committer;
 mod damage;
 pub mod disk;
@@ -33,7 +34,6 @@ pub mod map;
 pub mod memory;
 mod memtable;
 mod notes;
-pub mod room;
 mod segment;
 mod staged;
 #[cfg(test)]
@@ -179,7 +179,7 @@ pub enum StoreError {
     ValueTooLong(usize),
     /// A blob or a staged batch could not be written. Nothing is stored of it; the store is well.
     #[error("{0}")]
-    NoRoom(Arc<str>),
+    NoSpace(Arc<str>),
     /// A write or sync failed. Whether that batch is there will be known after reopening; until then every write fails
     /// at once and reads go on.
     #[error("the store takes no more writes: {0}")]

@@ -33,11 +33,11 @@ use rustix::process::{Resource, getrlimit};
 
 use self::moving::Cuts;
 use self::stale::Stale;
+use super::capacity::DiskCapacity;
 use super::damage::is_loss;
 use super::disk_options::DiskOptions;
 use super::format::{DataDir, OpenError};
 use super::memtable::{Memtable, Row};
-use super::room::Room;
 use super::wal::Marker;
 use super::{
     Damage, DamagedPart, FileCheck, MAX_ROW_KEY_BYTES, RESERVED_KEY, Space, StoreError, StoreUsage,
@@ -260,14 +260,17 @@ impl Tables {
     }
 
     /// The tables' part of the store's usage.
-    pub fn usage(&self, room: Room) -> StoreUsage {
+    pub fn usage(&self, capacity: DiskCapacity) -> StoreUsage {
         let steps = |number: &AtomicU64| number.load(Ordering::Relaxed);
         StoreUsage {
             disk_bytes: self.all_trees().map(Keyspace::disk_space).sum(),
             tables: self.all_trees().map(|tree| tree.table_count() as u64).sum(),
             merge_bytes: self
                 .all_trees()
-                .map(|tree| self.room_to_merge(tree, room).max(moving::overlap(tree)))
+                .map(|tree| {
+                    self.space_to_merge(tree, capacity)
+                        .max(moving::overlap(tree))
+                })
                 .max()
                 .unwrap_or_default(),
             is_congested: self.is_congested(),

@@ -171,10 +171,7 @@ impl Wal {
     pub fn rotate(&self, writer: &mut Writer) -> io::Result<(Marker, u64)> {
         let next = match writer.spare.take() {
             Some(spare) => spare,
-            None => {
-                writer.next_number = writer.next_number.saturating_add(1);
-                Segment::create(&self.dir, writer.next_number.saturating_sub(1), self.boot)?
-            }
+            None => Segment::create(&self.dir, writer.take_number(), self.boot)?,
         };
         let full = std::mem::replace(&mut writer.segment, next);
         let bytes = std::mem::replace(&mut writer.len, HEADER_BYTES as u64);
@@ -189,14 +186,18 @@ impl Wal {
 
     /// Makes a spare segment if there is none.
     pub fn prepare(&self) -> io::Result<()> {
-        let number = {
-            let mut writer = self.writer.lock();
-            if writer.spare.is_some() {
-                return Ok(());
-            }
-            writer.next_number = writer.next_number.saturating_add(1);
-            writer.next_number.saturating_sub(1)
-        };
+        self.reserve_spare()
+            .map_or(Ok(()), |number| self.create_spare(number))
+    }
+
+    /// Reserves the number of a spare segment, unless a spare exists.
+    fn reserve_spare(&self) -> Option<u64> {
+        let mut writer = self.writer.lock();
+        writer.spare.is_none().then(|| writer.take_number())
+    }
+
+    /// Creates the file without the lock, so that appends continue.
+    fn create_spare(&self, number: u64) -> io::Result<()> {
         let spare = Segment::create(&self.dir, number, self.boot)?;
         let mut writer = self.writer.lock();
         if writer.segment.number < number && writer.spare.is_none() {
@@ -286,6 +287,11 @@ impl Writer {
     #[cfg(test)]
     pub fn break_with(&mut self, file: File) {
         self.segment.file = Arc::new(file);
+    }
+
+    fn take_number(&mut self) -> u64 {
+        self.next_number = self.next_number.saturating_add(1);
+        self.next_number.saturating_sub(1)
     }
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::offset;
 use crate::base::num::parse_i64;
 use crate::causality::Text;
-use crate::commands::core::call::{Call, Cursor};
+use crate::commands::core::call::{Call, Cursor, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Draft, Fault, ReadText, View};
 use crate::resp::Reply;
@@ -194,7 +194,7 @@ impl Step {
     fn run(&self, text: &mut [u8]) -> Reply {
         let old = self.read(text);
         let (new, overflow) = match self.deed {
-            Deed::Get => return number(old),
+            Deed::Get => return int_reply(old),
             // Without a sign it is the number with these bits, as Redis has it: -1 is the greatest of all.
             Deed::Set(new, overflow) if !self.width.signed => (i128::from(new as u64), overflow),
             // Redis takes what lies further below than 64 bits can say for too great.
@@ -208,7 +208,7 @@ impl Step {
             return Reply::Nil;
         };
         self.write(text, new);
-        number(if matches!(self.deed, Deed::Set(..)) {
+        int_reply(if matches!(self.deed, Deed::Set(..)) {
             old
         } else {
             new
@@ -222,10 +222,6 @@ fn start(arg: &[u8], width: Width) -> Result<u64, CommandError> {
         Some(arg) => offset(arg, width.bits.into()),
         None => offset(arg, 1),
     }
-}
-
-fn number(number: i128) -> Reply {
-    Reply::Int(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
 pub(super) fn bitfield(call: &Call, draft: &mut Draft) -> Answer {

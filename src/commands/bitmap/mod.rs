@@ -16,7 +16,7 @@ use super::core::across::KeyByKey;
 use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, SYNTAX};
 use super::core::notify::Events;
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::base::num::parse_i64;
 use crate::causality::Text;
@@ -34,27 +34,21 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             "O(1)",
         )
-        .arity(4)
         .flags(Flags::DENYOOM)
         .events(Events::Writes("setbit")),
     read("GETBIT", "key offset", getbit)
         .doc("Returns a bit of a string.", "2.2.0", "O(1)")
-        .arity(3)
         .flags(Flags::FAST),
-    read("BITCOUNT", "key [start end [BYTE | BIT]]", bitcount)
-        .doc(
-            "Counts the bits of a string that are set.",
-            "2.6.0",
-            "O(N), N the bytes looked at",
-        )
-        .arity(-2),
-    read("BITPOS", "key bit [start [end [BYTE | BIT]]]", bitpos)
-        .doc(
-            "Finds the first bit of a string that is set, or clear.",
-            "2.8.7",
-            "O(N), N the bytes looked at",
-        )
-        .arity(-3),
+    read("BITCOUNT", "key [start end [BYTE | BIT]]", bitcount).doc(
+        "Counts the bits of a string that are set.",
+        "2.6.0",
+        "O(N), N the bytes looked at",
+    ),
+    read("BITPOS", "key bit [start [end [BYTE | BIT]]]", bitpos).doc(
+        "Finds the first bit of a string that is set, or clear.",
+        "2.8.7",
+        "O(N), N the bytes looked at",
+    ),
     write(
         "BITOP",
         "<AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE> destkey key [key ...]",
@@ -65,13 +59,8 @@ pub const TABLE: &[Spec] = &[
         "2.6.0",
         "O(N), N the bytes of all strings",
     )
-    .arity(-4)
     .flags(Flags::DENYOOM)
-    .keys(Keys::Range {
-        first: 2,
-        last: -1,
-        step: 1,
-    })
+    .keys(Keys::between(2, -1))
     .access(&[&["OW", "update"], &["RO", "access"]])
     .events(Events::Writes("set"))
     .key_by_key(KeyByKey::BitOperation),
@@ -86,7 +75,6 @@ pub const TABLE: &[Spec] = &[
         "3.2.0",
         "O(1) for each of them",
     )
-    .arity(-2)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]])
     .events(Events::Writes("setbit"))
@@ -101,23 +89,14 @@ pub const TABLE: &[Spec] = &[
         "6.0.0",
         "O(1) for each of them",
     )
-    .arity(-2)
     .flags(Flags::FAST),
 ];
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Bitmap, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Bitmap, Handler::Write(run)).keys(Keys::FIRST)
 }
 

@@ -13,9 +13,10 @@ use super::core::call::Call;
 use super::core::errors::{Answer, BAD_FORMAT, CommandError, wrong_arity};
 use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events};
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use crate::base::num::{parse_f64, parse_i64};
+use crate::commands::core::call::int_reply;
 use crate::model::{Draft, Fault, View};
 use crate::rdb::Item;
 use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
@@ -32,93 +33,73 @@ const NUMBERS: &[(&str, ArgumentKind)] = &[
 
 /// The family's commands.
 pub static TABLE: &[Spec] = &[
-    write("BF.ADD", "key item", add)
-        .doc(
-            "Adds an item to a Bloom filter, which it creates if need be.",
-            SINCE,
-            BY_ITEM,
-        )
-        .arity(3),
-    read("BF.CARD", "key", card)
-        .doc(
-            "Returns the number of items in a Bloom filter.",
-            SINCE,
-            "O(1)",
-        )
-        .arity(2),
-    read("BF.DEBUG", "key", debug)
-        .doc("Describes each layer of a Bloom filter.", SINCE, "O(1)")
-        .arity(2),
-    read("BF.EXISTS", "key item", exists)
-        .doc(
-            "Says whether an item may be in a Bloom filter.",
-            SINCE,
-            BY_ITEM,
-        )
-        .arity(3),
+    write("BF.ADD", "key item", add).doc(
+        "Adds an item to a Bloom filter, which it creates if need be.",
+        SINCE,
+        BY_ITEM,
+    ),
+    read("BF.CARD", "key", card).doc(
+        "Returns the number of items in a Bloom filter.",
+        SINCE,
+        "O(1)",
+    ),
+    read("BF.DEBUG", "key", debug).doc("Describes each layer of a Bloom filter.", SINCE, "O(1)"),
+    read("BF.EXISTS", "key item", exists).doc(
+        "Says whether an item may be in a Bloom filter.",
+        SINCE,
+        BY_ITEM,
+    ),
     read(
         "BF.INFO",
         "key [CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]",
         info,
     )
-    .doc("Describes a Bloom filter.", SINCE, "O(1)")
-    .arity(-2),
-    write("BF.INSERT", INSERT_SYNTAX, insert)
-        .doc(
-            "Adds items to a Bloom filter, with options for creating it.",
-            SINCE,
-            BY_ITEM,
-        )
-        .arity(-4),
-    write("BF.LOADCHUNK", "key cursor data", load_chunk)
-        .doc("Loads a chunk that BF.SCANDUMP returned.", SINCE, BY_CHUNK)
-        .arity(4),
-    write("BF.MADD", "key item [item ...]", add_many)
-        .doc(
-            "Adds items to a Bloom filter, which it creates if need be.",
-            SINCE,
-            BY_ITEM,
-        )
-        .arity(-3),
-    read("BF.MEXISTS", "key item [item ...]", exist_many)
-        .doc(
-            "Says of each item whether it may be in a Bloom filter.",
-            SINCE,
-            BY_ITEM,
-        )
-        .arity(-3),
+    .doc("Describes a Bloom filter.", SINCE, "O(1)"),
+    write("BF.INSERT", INSERT_SYNTAX, insert).doc(
+        "Adds items to a Bloom filter, with options for creating it.",
+        SINCE,
+        BY_ITEM,
+    ),
+    write("BF.LOADCHUNK", "key cursor data", load_chunk).doc(
+        "Loads a chunk that BF.SCANDUMP returned.",
+        SINCE,
+        BY_CHUNK,
+    ),
+    write("BF.MADD", "key item [item ...]", add_many).doc(
+        "Adds items to a Bloom filter, which it creates if need be.",
+        SINCE,
+        BY_ITEM,
+    ),
+    read("BF.MEXISTS", "key item [item ...]", exist_many).doc(
+        "Says of each item whether it may be in a Bloom filter.",
+        SINCE,
+        BY_ITEM,
+    ),
     write(
         "BF.RESERVE",
         "key error-rate capacity [EXPANSION expansion] [NONSCALING]",
         reserve,
     )
     .doc("Creates an empty Bloom filter.", SINCE, "O(1)")
-    .arity(-4)
     .flags(Flags::FAST),
-    read("BF.SCANDUMP", "key cursor", scan_dump)
-        .doc("Returns a Bloom filter chunk by chunk.", SINCE, BY_CHUNK)
-        .arity(3),
+    read("BF.SCANDUMP", "key cursor", scan_dump).doc(
+        "Returns a Bloom filter chunk by chunk.",
+        SINCE,
+        BY_CHUNK,
+    ),
 ];
 
 const INSERT_SYNTAX: &str = "key [CAPACITY capacity] [ERROR error-rate] [EXPANSION expansion] [NOCREATE] [NONSCALING] \
                              <ITEMS item [item ...]>";
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Bloom, Handler::Read(run))
         .keys(Keys::FIRST)
         .flags(Flags::FAST)
 }
 
 /// As in Redis, these have no events of their own.
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Bloom, Handler::Write(run))
         .keys(Keys::FIRST)
         .flags(Flags::DENYOOM)
@@ -307,13 +288,9 @@ fn look_up(call: &Call, view: &mut View) -> Result<Vec<Reply>, Fault> {
         .collect()
 }
 
-fn count(number: u64) -> Reply {
-    Reply::Int(number.try_into().unwrap_or(i64::MAX))
-}
-
 fn card(call: &Call, view: &mut View) -> Answer {
     let header = Filter::open(view, call.arg(1))?.header();
-    Ok(count(
+    Ok(int_reply(
         header.map_or(0, |header| header.total(|layer| layer.items)),
     ))
 }
@@ -329,28 +306,28 @@ fn info(call: &Call, view: &mut View) -> Answer {
     let expansion = if header.scaling.is_fixed() {
         Reply::Nil
     } else {
-        count(header.scaling.expansion.into())
+        int_reply(header.scaling.expansion)
     };
     let mut figures = [
         (
             "CAPACITY",
             "Capacity",
-            count(header.total(|layer| layer.capacity)),
+            int_reply(header.total(|layer| layer.capacity)),
         ),
         (
             "SIZE",
             "Size",
-            count(FILTER_BYTES + header.total(|layer| LAYER_BYTES + layer.bytes)),
+            int_reply(FILTER_BYTES + header.total(|layer| LAYER_BYTES + layer.bytes)),
         ),
         (
             "FILTERS",
             "Number of filters",
-            count(header.layers.len() as u64),
+            int_reply(header.layers.len()),
         ),
         (
             "ITEMS",
             "Number of items inserted",
-            count(header.total(|layer| layer.items)),
+            int_reply(header.total(|layer| layer.items)),
         ),
         ("EXPANSION", "Expansion rate", expansion),
     ]

@@ -13,8 +13,8 @@ use crate::base::murmur::murmur64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::CommandError;
 use crate::commands::core::modules::check_members;
-use crate::model::look::Span;
-use crate::model::{Draft, Fault, HeldKind, Look, Ttl};
+use crate::model::read_keys::Span;
+use crate::model::{Draft, Fault, HeldKind, ReadKeys, Ttl};
 use crate::rdb::bloom::{BloomHeader, BloomLayer};
 
 pub(super) const NOT_FOUND: &str = "ERR not found";
@@ -35,7 +35,7 @@ pub(super) enum Insertion {
 
 /// A filter for the length of one command. It has no layers if the key is absent.
 pub(super) struct Filter<'a, L> {
-    look: &'a mut L,
+    reader: &'a mut L,
     key: &'a [u8],
     held: Option<HeldKind>,
     layers: Vec<Layer>,
@@ -60,18 +60,15 @@ fn bits_of(shape: BloomLayer, [first, step]: [u64; 2]) -> impl Iterator<Item = (
     })
 }
 
-impl<'a, L: Look> Filter<'a, L> {
-    pub fn open(look: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
-        let (held, now, mut layers) = (look.open(key, Kind::Bloom)?, look.now(), Vec::new());
+impl<'a, L: ReadKeys> Filter<'a, L> {
+    pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
+        let (held, now, mut layers) = (reader.open(key, Kind::Bloom)?, reader.now(), Vec::new());
         if let Some(held) = held {
-            let span = Span {
-                from: b"",
-                to: Some(BLOCKS),
-            };
-            look.each_in(key, held, span, |row| read_layer(&mut layers, &row, now))?;
+            let span = Span::new(b"", Some(BLOCKS));
+            reader.each_in(key, held, span, |row| read_layer(&mut layers, &row, now))?;
         }
         Ok(Filter {
-            look,
+            reader,
             key,
             held,
             layers,
@@ -99,7 +96,7 @@ impl<'a, L: Look> Filter<'a, L> {
         let Some(((at, start), held)) = self.locate(offset).zip(self.held) else {
             return Ok(None);
         };
-        let (layer, now) = (&self.layers[at], self.look.now());
+        let (layer, now) = (&self.layers[at], self.reader.now());
         let (first, end) = (
             start / BLOCK_BYTES,
             (layer.shape.bytes as usize).min(start + CHUNK_BYTES),
@@ -110,18 +107,11 @@ impl<'a, L: Look> Filter<'a, L> {
             layer.block_name(first),
             layer.block_name(end.div_ceil(BLOCK_BYTES)),
         );
-        self.look.each_in(
-            self.key,
-            held,
-            Span {
-                from: &from,
-                to: Some(&to),
-            },
-            |row| {
+        self.reader
+            .each_in(self.key, held, Span::new(&from, Some(&to)), |row| {
                 read_block(&row, now, first, &mut bits);
                 Ok::<(), Fault>(())
-            },
-        )?;
+            })?;
         Ok(Some(Bytes::from(bits).slice(start % BLOCK_BYTES..)))
     }
 
@@ -158,10 +148,10 @@ impl<'a, L: Look> Filter<'a, L> {
         let mut block = [0; BLOCK_BYTES];
         if let Some(held) = self.held
             && let Some(row) =
-                self.look
+                self.reader
                     .element(self.key, held, &self.layers[at].block_name(number))?
         {
-            read_block(&row, self.look.now(), number, &mut block);
+            read_block(&row, self.reader.now(), number, &mut block);
         }
         Ok(entry.insert(block))
     }
@@ -172,7 +162,7 @@ impl Filter<'_, Draft<'_>> {
         if header.total(|layer| layer.bytes) > MAX_BLOOM_BYTES {
             return Err("ERR Insufficient memory to create filter".into());
         }
-        self.held = self.look.begin(self.key, Kind::Bloom)?;
+        self.held = self.reader.begin(self.key, Kind::Bloom)?;
         for shape in &header.layers {
             let layer =
                 Layer::after(self.layers.last(), header.scaling, *shape).ok_or(BAD_CHUNK)?;
@@ -254,13 +244,17 @@ impl Filter<'_, Draft<'_>> {
 
     /// Writes the changes. A layer's parameters go with its bits, so that both outlive a concurrent deletion.
     pub fn save(mut self) -> Result<(), CommandError> {
-        check_members(self.look)?;
+        check_members(self.reader)?;
         for (at, added) in std::mem::take(&mut self.changed_layers) {
             let layer = self.layers[at].clone();
             self.put(&layer.name(), layer.parameters())?;
             if added > 0 {
-                self.look
-                    .increment_element(self.key, Kind::Bloom, &layer.counter_name(), added)?;
+                self.reader.increment_element(
+                    self.key,
+                    Kind::Bloom,
+                    &layer.counter_name(),
+                    added,
+                )?;
             }
         }
         for ((at, number), block) in std::mem::take(&mut self.blocks) {
@@ -277,7 +271,7 @@ impl Filter<'_, Draft<'_>> {
     }
 
     fn put(&mut self, name: &[u8], data: Bytes) -> Result<(), Fault> {
-        self.look
+        self.reader
             .put_element(self.key, Kind::Bloom, name, data, Ttl::Set(Deadline::Never))?;
         Ok(self.growth.measure()?)
     }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::errors::{CommandError, NOT_AN_INTEGER, SYNTAX};
 use super::spec::Spec;
 use crate::base::num::parse_i64;
+use crate::resp::Reply;
 
 /// A command as a client sent it. Its number of arguments has been checked.
 #[derive(Debug, Clone, Copy)]
@@ -55,6 +56,11 @@ impl<'a> Call<'a> {
 /// The integer that `arg` spells.
 pub fn int(arg: &[u8]) -> Result<i64, CommandError> {
     parse_i64(arg).ok_or(NOT_AN_INTEGER.into())
+}
+
+/// Returns a count as an integer reply, or `i64::MAX` if it does not fit.
+pub fn int_reply(count: impl TryInto<i64>) -> Reply {
+    Reply::Int(count.try_into().unwrap_or(i64::MAX))
 }
 
 /// Takes options off the front of the arguments.

@@ -67,7 +67,7 @@ impl From<Fault> for CommandError {
             Fault::LongName => {
                 "ERR the names of a key and of an element of it are too long together".into()
             }
-            Fault::Busy(told) => CommandError::Hindered(Obstacle::Busy, told.into()),
+            Fault::Busy(message) => CommandError::Hindered(Obstacle::Busy, message.into()),
             Fault::NoMemory => Obstacle::NoMemory.into(),
             fault => CommandError::Fault(fault),
         }

@@ -1,6 +1,7 @@
 //! What every command is built from: its declaration, its call, errors, the session and the host.
 
 pub mod across;
+mod arity;
 pub mod caching;
 pub mod call;
 pub mod credential;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::across::KeyByKey;
 pub use super::across::{Across, Combine};
+use super::arity::arity_of;
 use super::call::Call;
 use super::errors::{Answer, CommandError};
 use super::handling::{InMulti, InScript, Mark, Secrets};
@@ -65,9 +66,9 @@ pub struct Spec {
     /// runs over the rows of one partition. None for nearly all, which never do.
     pub reads_undeclared_keys: Option<fn(&Call) -> bool>,
     /// How a command with a [`Handler::Cluster`] runs over a draft that has its keys.
-    pub in_draft: Option<fn(&Call, &mut Draft) -> Answer>,
+    pub in_draft: Option<WriteFn>,
     /// Whether it asks about keys without using them: OBJECT IDLETIME takes no notice of it.
-    pub only_looks: bool,
+    pub no_touch: bool,
     /// What it touches beside its keys and the connection's database.
     pub reach: Reach,
     /// Its keyspace events. Every write over rows has them.
@@ -181,19 +182,24 @@ impl Group {
 /// Parses the options of a prefix. `Prefixed` calls it, and looks up the command behind them.
 pub type PrefixOptions = fn(&Call) -> Result<(Quorum, usize), CommandError>;
 
+pub type ReadFn = fn(&Call, &mut View) -> Answer;
+pub type WriteFn = fn(&Call, &mut Draft) -> Answer;
+pub type NodeFn = fn(&Call, &Session, &dyn Host) -> Answer;
+pub type ClusterFn = fn(&Call, &Session) -> Result<ClusterCall, CommandError>;
+
 /// How a command runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Handler {
     /// On the connection: it may change the session.
     Session(fn(&Call, &mut Session, &dyn Host) -> Answer),
     /// On this node: it reads or changes what the node is.
-    Node(fn(&Call, &Session, &dyn Host) -> Answer),
+    Node(NodeFn),
     /// On rows that it does not change.
-    Read(fn(&Call, &mut View) -> Answer),
+    Read(ReadFn),
     /// On rows that it may change.
-    Write(fn(&Call, &mut Draft) -> Answer),
+    Write(WriteFn),
     /// On many partitions or nodes: the function only parses the request.
-    Cluster(fn(&Call, &Session) -> Result<ClusterCall, CommandError>),
+    Cluster(ClusterFn),
     /// As a prefix: the function returns the quorum for the following command, and that command's
     /// position.
     Prefix(PrefixOptions),
@@ -319,28 +325,34 @@ pub enum Keys {
 
 impl Keys {
     /// One key, the first argument.
-    pub const FIRST: Keys = Keys::Range {
-        first: 1,
-        last: 1,
-        step: 1,
-    };
+    pub const FIRST: Keys = Keys::at(1);
     /// Their number, then the keys.
     pub const COUNTED: Keys = Keys::Counted {
         at: 1,
         beside: false,
     };
     /// All arguments.
-    pub const ALL: Keys = Keys::Range {
-        first: 1,
-        last: -1,
-        step: 1,
-    };
+    pub const ALL: Keys = Keys::between(1, -1);
     /// Every other argument: key value key value.
     pub const PAIRS: Keys = Keys::Range {
         first: 1,
         last: -1,
         step: 2,
     };
+
+    /// One key, at this position.
+    pub const fn at(position: usize) -> Keys {
+        Keys::between(position, position as isize)
+    }
+
+    /// Every argument from `first` to `last`, which counts from the end if it is negative.
+    pub const fn between(first: usize, last: isize) -> Keys {
+        Keys::Range {
+            first,
+            last,
+            step: 1,
+        }
+    }
 
     /// Positions of the keys among `args`.
     pub fn positions(&self, args: &[Bytes]) -> Vec<usize> {
@@ -439,6 +451,12 @@ flags! {
 }
 
 impl Flags {
+    /// The flags of a command that administers a node in any state.
+    pub const NODE_ADMIN: Flags = Flags::ADMIN
+        .and(Flags::NOSCRIPT)
+        .and(Flags::LOADING)
+        .and(Flags::STALE);
+
     /// Both sets together.
     pub const fn and(self, other: Flags) -> Flags {
         Flags(self.0 | other.0)
@@ -451,7 +469,7 @@ impl Flags {
 }
 
 impl Spec {
-    /// A command that runs as `run` says; no arguments, no keys, no flags but what `run` implies.
+    /// Declares a command without keys. Its arity follows from `syntax`, and its flags from `run`.
     pub const fn new(name: &'static str, syntax: &'static str, group: Group, run: Handler) -> Spec {
         let flags = match run {
             Handler::Read(_) => Flags::READONLY,
@@ -466,7 +484,10 @@ impl Spec {
             since: "1.0.0",
             complexity: "O(1)",
             group,
-            arity: 1,
+            arity: match run {
+                Handler::Container => -2,
+                _ => arity_of(syntax),
+            },
             flags,
             keys: Keys::None,
             run,
@@ -480,7 +501,7 @@ impl Spec {
             waits: None,
             reads_undeclared_keys: None,
             in_draft: None,
-            only_looks: false,
+            no_touch: false,
             reach: Reach::None,
             events: None,
             key_by_key: match run {
@@ -509,7 +530,7 @@ impl Spec {
         self
     }
 
-    /// Sets the number of arguments, name included (subcommands: both names); negative for "at least".
+    /// Overrides the arity where Redis reports another than the syntax implies. Call it after [`Spec::of`].
     pub const fn arity(mut self, arity: i16) -> Spec {
         self.arity = arity;
         self
@@ -524,6 +545,9 @@ impl Spec {
     /// Sets where keys stand.
     pub const fn keys(mut self, keys: Keys) -> Spec {
         self.keys = keys;
+        if matches!(keys, Keys::Counted { .. } | Keys::Found(..)) {
+            self.flags = self.flags.and(Flags::MOVABLEKEYS);
+        }
         self
     }
 
@@ -536,6 +560,7 @@ impl Spec {
     /// Makes it a subcommand of `container`.
     pub const fn of(mut self, container: &'static str) -> Spec {
         self.container = container;
+        self.arity += self.arity.signum();
         self
     }
 
@@ -583,7 +608,7 @@ impl Spec {
     }
 
     /// Says how it runs over a draft, where its own handler only parses.
-    pub const fn in_draft(mut self, run: fn(&Call, &mut Draft) -> Answer) -> Spec {
+    pub const fn in_draft(mut self, run: WriteFn) -> Spec {
         self.in_draft = Some(run);
         self
     }
@@ -594,8 +619,8 @@ impl Spec {
     }
 
     /// Marks it as one that asks about keys without using them.
-    pub const fn only_looks(mut self) -> Spec {
-        self.only_looks = true;
+    pub const fn no_touch(mut self) -> Spec {
+        self.no_touch = true;
         self
     }
 

@@ -36,6 +36,34 @@ pub struct Waits {
     pub alone: fn(&Call, usize) -> Arguments,
 }
 
+impl Waits {
+    /// Waits for any key of `key [key ...] timeout` to hold this type.
+    pub const fn for_any(kind: Kind) -> Waits {
+        Waits {
+            timeout: last_as_seconds,
+            keys: |call| call.spec.keys.positions(call.args),
+            kind: Some(kind),
+            question: None,
+            retry_after: |_| None,
+            alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
+        }
+    }
+}
+
+/// The call with one of its keys alone, of which the number stands at `number`.
+pub fn counted_alone(call: &Call, number: usize, at: usize) -> Arguments {
+    let keys = call.spec.keys.positions(call.args).len();
+    with_arguments(
+        call,
+        number..number + 1 + keys,
+        [Bytes::from_static(b"1"), call.arg(at).clone()],
+    )
+}
+
+pub fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, CommandError> {
+    BlockTimeout::seconds(call.arg(call.args.len() - 1)).map(Some)
+}
+
 /// For how long a client waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockTimeout {

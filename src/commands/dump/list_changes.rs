@@ -6,8 +6,8 @@ use super::changes::Changes;
 use crate::base::kind::Kind;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
-use crate::model::look::PAGE;
-use crate::model::{Fault, HeldKind, Look, RowKey, Span, View, Visible};
+use crate::model::read_keys::PAGE;
+use crate::model::{Fault, HeldKind, ReadKeys, RowKey, Span, View, Visible};
 
 /// A position, and the element that is there now.
 type Placed = (Bytes, Bytes);
@@ -97,23 +97,12 @@ fn kept_ends(
         let mut resume: Option<Bytes> = None;
         loop {
             let (page, next) = if backwards {
-                view.page_back(
-                    key,
-                    held,
-                    Span {
-                        from: b"",
-                        to: resume.as_deref(),
-                    },
-                    limit,
-                )?
+                view.page_back(key, held, Span::new(b"", resume.as_deref()), limit)?
             } else {
                 view.page(
                     key,
                     held,
-                    Span {
-                        from: resume.as_deref().unwrap_or_default(),
-                        to: None,
-                    },
+                    Span::new(resume.as_deref().unwrap_or_default(), None),
                     limit,
                 )?
             };

@@ -30,7 +30,6 @@ pub(super) const DUMP: Spec = Spec::new("DUMP", "key", Group::Generic, Handler::
         "2.6.0",
         BY_SIZE,
     )
-    .arity(2)
     .keys(Keys::FIRST)
     .tips(&["nondeterministic_output"]);
 
@@ -45,7 +44,6 @@ pub(super) const RESTORE: Spec = Spec::new(
     "2.6.0",
     BY_SIZE,
 )
-.arity(-4)
 .flags(Flags::DENYOOM)
 .keys(Keys::FIRST)
 .access(&[&["OW", "update"]])
@@ -72,8 +70,7 @@ pub(super) const MIGRATE: Spec = Spec::new(
     Handler::Cluster(migrate::parse),
 )
 .doc("Moves or copies keys to another server.", "2.6.0", BY_SIZE)
-.arity(-6)
-.flags(Flags::WRITE.and(Flags::MOVABLEKEYS))
+.flags(Flags::WRITE)
 .keys(Keys::Found(
     migrate::keys,
     &[KeySearch::At(3), KeySearch::AllAfter("KEYS", -2)],

@@ -27,69 +27,57 @@ pub(in crate::commands) const LAYOUT: Spec = sub(
     SINCE,
     "O(N), N the number of partitions",
 )
-.arity(-2)
 .flags(Flags::ADMIN);
-pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers))
-    .doc(
-        "Tells how far a change of owners has come, and whom it waits for.",
-        SINCE,
-        "O(N), N the number of partitions",
-    )
-    .arity(2);
+pub(in crate::commands) const TRANSFERS: Spec = sub("TRANSFERS", "", Handler::Node(transfers)).doc(
+    "Tells how far a change of owners has come, and whom it waits for.",
+    SINCE,
+    "O(N), N the number of partitions",
+);
 
-const fn change(name: &'static str, syntax: &'static str, arity: i16, doc: &'static str) -> Spec {
+const fn change(name: &'static str, syntax: &'static str, doc: &'static str) -> Spec {
     sub(name, syntax, Handler::Node(at_once))
         .doc(doc, SINCE, "O(N), N the number of partitions")
-        .arity(arity)
         .flags(Flags::ADMIN)
 }
 
 pub(in crate::commands) const JOIN: Spec = change(
     "JOIN",
     "node [WEIGHT weight] [ZONE zone]",
-    -3,
     "Has a member own its part of the data.",
 );
 pub(in crate::commands) const LEAVE: Spec = change(
     "LEAVE",
     "node",
-    3,
     "Has a member give away what it owns, then leave the cluster.",
 );
 pub(in crate::commands) const DRAIN: Spec = change(
     "DRAIN",
     "node",
-    3,
     "Has a member give away what it owns, and stay.",
 );
 pub(in crate::commands) const REMOVE: Spec = change(
     "REMOVE",
     "node [node ...]",
-    -3,
     "Removes members that are away for good, with the writes that only they have. They cannot come back.",
 );
 pub(in crate::commands) const REPLACE: Spec = change(
     "REPLACE",
     "gone-node node",
-    4,
     "Removes a member that is away for good, and gives its place to another one.",
 );
 pub(in crate::commands) const WEIGHT: Spec = change(
     "WEIGHT",
     "node weight",
-    4,
     "Changes how much of the data a member owns.",
 );
 pub(in crate::commands) const ZONE: Spec = change(
     "ZONE",
     "node zone",
-    4,
     "Changes the zone of a member: owners are spread over zones.",
 );
 pub(in crate::commands) const REPLICAS: Spec = change(
     "REPLICAS",
     "<replicas | -> [DB db]",
-    -3,
     "Changes how many owners each key has, or those of one database; - has it go by the others again.",
 );
 

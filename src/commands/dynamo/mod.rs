@@ -33,7 +33,7 @@ use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
 use crate::model::ReadText;
 use crate::model::score::{of_value, to_value};
-use crate::model::{Draft, Fault, Look, RowKey, View, Visible};
+use crate::model::{Draft, Fault, ReadKeys, RowKey, View, Visible};
 use crate::resp::Reply;
 
 pub(super) const SINCE: &str = "0.1.0";
@@ -48,7 +48,6 @@ pub(super) const GET: Spec = sub(
     SINCE,
     "O(N), N the number of siblings",
 )
-.arity(-3)
 .keys(KEY);
 pub(super) const PUT: Spec = sub(
     "PUT",
@@ -61,7 +60,6 @@ pub(super) const PUT: Spec = sub(
     SINCE,
     "O(N), N the number of siblings",
 )
-.arity(-5)
 .flags(Flags::DENYOOM)
 .keys(KEY)
 .events(Events::Writes("set"))
@@ -76,7 +74,6 @@ pub(super) const DEL: Spec = sub(
     SINCE,
     "O(N), N the number of siblings, or of elements of a kind",
 )
-.arity(-4)
 .keys(KEY)
 .events(Events::Writes("set"))
 .mark(Mark::NamesContext);
@@ -86,7 +83,6 @@ pub(super) const QUORUM: Spec = sub("QUORUM", "[R replicas] [W replicas] [ZONES 
         SINCE,
         "O(1)",
     )
-    .arity(-2)
     .flags(Flags::FAST);
 pub(super) const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
     .doc(
@@ -94,7 +90,6 @@ pub(super) const WHERE: Spec = sub("WHERE", "key", Handler::Cluster(place))
         SINCE,
         "O(N), N the number of replicas",
     )
-    .arity(3)
     .flags(Flags::READONLY)
     .keys(KEY);
 pub(super) const STATUS: Spec = sub("STATUS", "", Handler::Cluster(|_, _| Ok(ClusterCall::Status)))
@@ -102,17 +97,11 @@ pub(super) const STATUS: Spec = sub("STATUS", "", Handler::Cluster(|_, _| Ok(Clu
         "Shows the whole cluster in lines for people: who is there, how each node is, and what is wrong.",
         SINCE,
         "O(N), N the number of nodes",
-    )
-    .arity(2);
-pub(super) const HELP: Spec = sub("HELP", "", Handler::Node(help))
-    .doc("Lists the subcommands.", SINCE, "O(1)")
-    .arity(2);
+    );
+pub(super) const HELP: Spec =
+    sub("HELP", "", Handler::Node(help)).doc("Lists the subcommands.", SINCE, "O(1)");
 
-const KEY: Keys = Keys::Range {
-    first: 2,
-    last: 2,
-    step: 1,
-};
+const KEY: Keys = Keys::at(2);
 
 pub(super) const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Dynamo, run).of("DYNAMO")
@@ -213,17 +202,18 @@ impl Of {
 
     /// Resolves the element against the key's content: to a sorted-set member if the key holds a
     /// sorted set, or from a list index to its row.
-    fn settled(self, look: &mut impl Look, key: &[u8]) -> Result<Of, CommandError> {
-        let held = |look: &mut _, kind| Look::holds(look, key).map(|holds| holds.part(kind));
+    fn settled(self, reader: &mut impl ReadKeys, key: &[u8]) -> Result<Of, CommandError> {
+        let held =
+            |reader: &mut _, kind| ReadKeys::holds(reader, key).map(|holds| holds.part(kind));
         match self.kind {
-            Kind::Set if held(look, Kind::Zset)?.is_some() => Ok(Of {
+            Kind::Set if held(reader, Kind::Zset)?.is_some() => Ok(Of {
                 kind: Kind::Zset,
                 ..self
             }),
             Kind::List => {
-                let (index, list) = (int(&self.name)?, held(look, Kind::List)?);
+                let (index, list) = (int(&self.name)?, held(reader, Kind::List)?);
                 let element = list
-                    .map(|list| at_index(look, key, list, index))
+                    .map(|list| at_index(reader, key, list, index))
                     .transpose()?
                     .flatten();
                 Ok(Of {
@@ -236,15 +226,15 @@ impl Of {
     }
 
     /// Its row, by which its contexts are named.
-    fn row(&self, look: &impl Look, key: &[u8]) -> Bytes {
-        RowKey::element(&look.head_row(key), self.kind.tag(), &self.name)
+    fn row(&self, reader: &impl ReadKeys, key: &[u8]) -> Bytes {
+        RowKey::element(&reader.head_row(key), self.kind.tag(), &self.name)
     }
 
-    fn cell(&self, look: &mut impl Look, key: &[u8]) -> Result<Arc<Cell>, Fault> {
-        let Some(held) = look.holds(key)?.part(self.kind) else {
+    fn cell(&self, reader: &mut impl ReadKeys, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+        let Some(held) = reader.holds(key)?.part(self.kind) else {
             return Ok(Arc::default());
         };
-        Ok(look
+        Ok(reader
             .element(key, held, &self.name)?
             .map(|element| element.cell)
             .unwrap_or_default())

@@ -13,27 +13,22 @@ pub use crate::commands::core::operator::{OperatorRequest, Restore, Return, Sync
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Flags, Handler, Spec};
 
-pub(in crate::commands) const NODES: Spec = sub("NODES", "", Handler::Node(nodes))
-    .doc(
-        "Lists the members of the cluster as this node sees them, and why.",
-        SINCE,
-        "O(N), N the number of nodes",
-    )
-    .arity(2);
-pub(in crate::commands) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints))
-    .doc(
-        "Tells what this node keeps for owners that are away: how much, and since when.",
-        SINCE,
-        "O(N), N the number of nodes",
-    )
-    .arity(2);
+pub(in crate::commands) const NODES: Spec = sub("NODES", "", Handler::Node(nodes)).doc(
+    "Lists the members of the cluster as this node sees them, and why.",
+    SINCE,
+    "O(N), N the number of nodes",
+);
+pub(in crate::commands) const HINTS: Spec = sub("HINTS", "", Handler::Node(hints)).doc(
+    "Tells what this node keeps for owners that are away: how much, and since when.",
+    SINCE,
+    "O(N), N the number of nodes",
+);
 pub(in crate::commands) const SYNC: Spec = sub("SYNC", "[PARTITION partition | NOW [partition | node]]", Handler::Node(sync))
     .doc(
         "Tells when partitions were last found equal with their other owners, and what was repaired; NOW begins to sync.",
         SINCE,
         "O(N), N the number of partitions",
     )
-    .arity(-2)
     .flags(Flags::ADMIN);
 pub(in crate::commands) const SCRUB: Spec = sub("SCRUB", "[NOW]", Handler::Node(scrub))
     .doc(
@@ -41,15 +36,12 @@ pub(in crate::commands) const SCRUB: Spec = sub("SCRUB", "[NOW]", Handler::Node(
         SINCE,
         "O(N), N the number of stored bytes, in the background",
     )
-    .arity(-2)
     .flags(Flags::ADMIN);
-pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms))
-    .doc(
-        "Tells who coordinates each partition that this node owns, and under which term.",
-        SINCE,
-        "O(N), N the number of partitions",
-    )
-    .arity(-2);
+pub(in crate::commands) const TERMS: Spec = sub("TERMS", "[partition]", Handler::Node(terms)).doc(
+    "Tells who coordinates each partition that this node owns, and under which term.",
+    SINCE,
+    "O(N), N the number of partitions",
+);
 
 pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::Node(backup))
     .doc(
@@ -57,7 +49,6 @@ pub(in crate::commands) const BACKUP: Spec = sub("BACKUP", "[name]", Handler::No
         SINCE,
         "O(N), N the number of rows, in the background",
     )
-    .arity(-2)
     .flags(Flags::ADMIN);
 pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handler::Node(backups))
     .doc(
@@ -65,7 +56,6 @@ pub(in crate::commands) const BACKUPS: Spec = sub("BACKUPS", "[REFRESH]", Handle
         SINCE,
         "O(N), N the number of backups",
     )
-    .arity(-2)
     .flags(Flags::ADMIN);
 pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW | REPLACE | USERS] [MATCH pattern] [PARTIAL]", Handler::Node(restore))
     .doc(
@@ -73,7 +63,6 @@ pub(in crate::commands) const RESTORE: Spec = sub("RESTORE", "name [ANEW | REPLA
         SINCE,
         "O(N), N the number of rows, in the background",
     )
-    .arity(-3)
     .flags(Flags::ADMIN);
 pub(in crate::commands) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
     .doc(
@@ -81,7 +70,6 @@ pub(in crate::commands) const HOT: Spec = sub("HOT", "", Handler::Node(hot))
         SINCE,
         "O(1)",
     )
-    .arity(2)
     .flags(Flags::ADMIN);
 pub(in crate::commands) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(slow))
     .doc(
@@ -89,7 +77,6 @@ pub(in crate::commands) const SLOW: Spec = sub("SLOW", "[count]", Handler::Node(
         SINCE,
         "O(N), N the number of entries returned",
     )
-    .arity(-2)
     .flags(Flags::ADMIN);
 
 /// How many slow commands are answered unless the client says otherwise.

@@ -16,10 +16,10 @@ use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::base::rng::Rng;
-use crate::model::look::{HeldKind, PAGE, Span};
 pub use crate::model::name::name_of;
 use crate::model::name::{self, HASH_BYTES};
-use crate::model::{Element, Fault, Look, View};
+use crate::model::read_keys::{HeldKind, PAGE, Span};
+use crate::model::{Element, Fault, ReadKeys, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// The member or field that an element is.
@@ -103,17 +103,17 @@ pub enum Draw {
 /// Draws random elements of an opened collection. A draw of distinct elements is limited to its
 /// size.
 pub fn draw(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     draw: Draw,
 ) -> Result<Vec<Element>, Fault> {
-    let mut rng = Rng::new(look.chance());
+    let mut rng = Rng::new(reader.chance());
     match draw {
         // No dearer than one by one.
         Draw::Any(count) if (2..=count).contains(&held.count) => {
-            let all = sample(look, key, held, u64::MAX, &mut rng)?;
-            let (mut drawn, mut growth, now) = (Vec::new(), HEADROOM.growth(), look.now());
+            let all = sample(reader, key, held, u64::MAX, &mut rng)?;
+            let (mut drawn, mut growth, now) = (Vec::new(), HEADROOM.growth(), reader.now());
             for element in (0..count).filter_map(|_| rng.pick(&all)) {
                 // The reply has its bytes once for each time that it is drawn.
                 growth
@@ -125,20 +125,20 @@ pub fn draw(
         Draw::Any(count) => {
             let mut drawn = Vec::new();
             for _ in 0..count {
-                drawn.extend(draw_one(look, key, held, &mut rng)?);
+                drawn.extend(draw_one(reader, key, held, &mut rng)?);
             }
             Ok(drawn)
         }
         Draw::Different(0) => Ok(Vec::new()),
-        Draw::Different(1) => Ok(draw_one(look, key, held, &mut rng)?.into_iter().collect()),
+        Draw::Different(1) => Ok(draw_one(reader, key, held, &mut rng)?.into_iter().collect()),
         Draw::Different(count) if count.saturating_mul(3) > held.count => {
-            sample(look, key, held, count, &mut rng)
+            sample(reader, key, held, count, &mut rng)
         }
         Draw::Different(count) => {
             let mut names = BTreeSet::new();
             let mut drawn = Vec::new();
             while (drawn.len() as u64) < count {
-                let Some(element) = draw_one(look, key, held, &mut rng)? else {
+                let Some(element) = draw_one(reader, key, held, &mut rng)? else {
                     break;
                 };
                 if names.insert(element.name.clone()) {
@@ -152,7 +152,7 @@ pub fn draw(
 
 /// One of the few elements behind a random hash.
 fn draw_one(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     rng: &mut Rng,
@@ -162,9 +162,9 @@ fn draw_one(
     const NEIGHBOURS: usize = 16;
     let from = (rng.next_u64() >> 1).to_be_bytes();
     let mut near = Vec::new();
-    follow(look, key, held, &from, NEIGHBOURS, &mut near)?;
+    follow(reader, key, held, &from, NEIGHBOURS, &mut near)?;
     if near.len() < NEIGHBOURS {
-        follow(look, key, held, &[], near.len() + NEIGHBOURS, &mut near)?;
+        follow(reader, key, held, &[], near.len() + NEIGHBOURS, &mut near)?;
         near.sort_by(|a, b| a.name.cmp(&b.name));
         near.dedup_by(|a, b| a.name == b.name);
     }
@@ -177,7 +177,7 @@ const MAX_PAGES: usize = 64;
 
 /// Adds the elements from a name on until there are `enough` or no more: pages may hold many that have ended.
 fn follow(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     from: &[u8],
@@ -190,15 +190,7 @@ fn follow(
         from.filter(|_| found.len() < enough && (pages < MAX_PAGES || found.is_empty()))
     {
         pages += 1;
-        let (page, next) = look.page(
-            key,
-            held,
-            Span {
-                from: &first,
-                to: None,
-            },
-            enough,
-        )?;
+        let (page, next) = reader.page(key, held, Span::new(&first, None), enough)?;
         found.extend(page);
         from = next;
     }
@@ -207,14 +199,14 @@ fn follow(
 
 /// So many of all elements, each as likely as any other.
 fn sample(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     count: u64,
     rng: &mut Rng,
 ) -> Result<Vec<Element>, Fault> {
     let (mut kept, mut seen) = (Vec::new(), 0u64);
-    look.each(key, held, |element| {
+    reader.each(key, held, |element| {
         seen += 1;
         if (kept.len() as u64) < count {
             kept.push(element);
@@ -234,7 +226,7 @@ fn sample(
 /// `COUNT` and the cursor.
 pub fn scan(
     call: &Call,
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     kind: Kind,
     show: impl Fn(&Element, u64, bool) -> Vec<Reply>,
 ) -> Answer {
@@ -245,7 +237,7 @@ pub fn scan(
     let page = |next: u64, found: Vec<Reply>| {
         Reply::array([Reply::bulk(next.to_string()), Reply::Array(found)])
     };
-    let Some(held) = look.open(key, kind)? else {
+    let Some(held) = reader.open(key, kind)? else {
         return Ok(page(0, Vec::new()));
     };
     let options = ScanOptions::parse(call.cursor(3), kind)?;
@@ -256,8 +248,8 @@ pub fn scan(
             show(element, now, is_compact)
         }
     };
-    if let (_, Some(elements)) = piece::encoding(look, key, held)? {
-        let now = look.now();
+    if let (_, Some(elements)) = piece::encoding(reader, key, held)? {
+        let now = reader.now();
         let fitting = elements
             .iter()
             .filter(|element| options.fits(&member_of(element)));
@@ -271,35 +263,27 @@ pub fn scan(
     let count = options.count;
     let mut from = Some(Bytes::copy_from_slice(&cursor.to_be_bytes()));
     let mut found = Vec::new();
-    let mut looked_at = 0u64;
+    let mut examined = 0u64;
     let mut last: Option<Bytes> = None;
     while let Some(first) = from {
-        let limit = usize::try_from(count.saturating_sub(looked_at))
+        let limit = usize::try_from(count.saturating_sub(examined))
             .unwrap_or(PAGE)
             .clamp(1, PAGE);
-        let (elements, next) = look.page(
-            key,
-            held,
-            Span {
-                from: &first,
-                to: None,
-            },
-            limit,
-        )?;
+        let (elements, next) = reader.page(key, held, Span::new(&first, None), limit)?;
         from = next;
         for element in elements {
             let hash = element.name.slice(..HASH_BYTES.min(element.name.len()));
             // Those of one hash come together: the cursor could not tell them apart.
-            if looked_at >= count && last.as_ref() != Some(&hash) {
+            if examined >= count && last.as_ref() != Some(&hash) {
                 return Ok(page(
                     hash.first_chunk().map_or(0, |raw| u64::from_be_bytes(*raw)),
                     found,
                 ));
             }
-            looked_at += 1;
+            examined += 1;
             last = Some(hash);
             if options.fits(&member_of(&element)) {
-                found.extend(show(&element, look.now(), false));
+                found.extend(show(&element, reader.now(), false));
             }
         }
     }

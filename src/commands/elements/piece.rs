@@ -11,17 +11,17 @@ use super::member_of;
 use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
-use crate::model::look::HeldKind;
 pub use crate::model::order::MOST;
-use crate::model::{Element, Fault, Look, order};
+use crate::model::read_keys::HeldKind;
+use crate::model::{Element, Fault, ReadKeys, order};
 
 /// How Redis would keep a collection, as `OBJECT ENCODING` says it; with its elements, in order, if that is in one piece.
 pub fn encoding(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
 ) -> Result<(&'static str, Option<Vec<Element>>), Fault> {
-    let limits = look.compact_limits();
+    let limits = reader.compact_limits();
     let (listpack, intset, table) = match held.kind {
         Kind::Zset => (limits.zset, 0, "skiplist"),
         Kind::Set => (limits.set, limits.intset, "hashtable"),
@@ -30,9 +30,9 @@ pub fn encoding(
     if held.count > listpack.entries.max(intset).min(MOST) {
         return Ok((table, None));
     }
-    let now = look.now();
+    let now = reader.now();
     let mut elements = Vec::new();
-    look.each(key, held, |element| {
+    reader.each(key, held, |element| {
         elements.push(element);
         Ok::<(), Fault>(())
     })?;

@@ -56,7 +56,7 @@ fn copy_to(
     (db, target): (Db, &[u8]),
     replace: bool,
 ) -> Result<bool, CommandError> {
-    if !draft.reaches(db) {
+    if !draft.scope().reaches(db) {
         return Err(Obstacle::OtherRegion.into());
     }
     if !draft.exists(key)? || !replace && draft.in_database(db, |draft| draft.exists(target))? {

@@ -98,24 +98,24 @@ pub(super) fn persist(call: &Call, draft: &mut Draft) -> Answer {
 
 pub(super) fn ttl(call: &Call, view: &mut View) -> Answer {
     let now = view.now();
-    tell(call, view, |deadline| seconds(deadline.saturating_sub(now)))
+    report_deadline(call, view, |deadline| seconds(deadline.saturating_sub(now)))
 }
 
 pub(super) fn pttl(call: &Call, view: &mut View) -> Answer {
     let now = view.now();
-    tell(call, view, |deadline| deadline.saturating_sub(now))
+    report_deadline(call, view, |deadline| deadline.saturating_sub(now))
 }
 
 pub(super) fn expiretime(call: &Call, view: &mut View) -> Answer {
-    tell(call, view, seconds)
+    report_deadline(call, view, seconds)
 }
 
 pub(super) fn pexpiretime(call: &Call, view: &mut View) -> Answer {
-    tell(call, view, |deadline| deadline)
+    report_deadline(call, view, |deadline| deadline)
 }
 
 /// -2 for no key, -1 for no deadline, else what `of` makes of the deadline in milliseconds.
-fn tell(call: &Call, view: &mut View, of: impl Fn(u64) -> u64) -> Answer {
+fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64) -> u64) -> Answer {
     Ok(Reply::Int(match view.deadline(call.arg(1))? {
         None => -2,
         Some(Deadline::Never) => -1,

@@ -9,9 +9,6 @@ use crate::commands::core::session::Session;
 use crate::commands::core::spec::ClusterCall;
 use crate::commands::elements::unknown_scan_option;
 
-/// What such a command asks for.
-pub(super) type Asks = fn(&Call, &Session) -> Result<ClusterCall, CommandError>;
-
 type Asked = Result<ClusterCall, CommandError>;
 
 /// An integer within bounds, with Redis' words for one that is not.

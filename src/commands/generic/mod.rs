@@ -12,7 +12,9 @@ use super::core::call::Call;
 use super::core::errors::{Answer, NO_SUCH_KEY};
 use super::core::handling::{InScript, Mark};
 use super::core::notify::Events;
-use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, Reach, Spec};
+use super::core::spec::{
+    ClusterFn, Combine, Flags, Group, Handler, KeySearch, Keys, Reach, ReadFn, Spec, WriteFn,
+};
 use super::dump;
 use super::help::help;
 use crate::base::kind::Kind;
@@ -20,24 +22,18 @@ use crate::model::{Draft, Fault, View};
 use crate::resp::Reply;
 
 const FAST: Flags = Flags::FAST;
-const TWO_KEYS: Keys = Keys::Range {
-    first: 1,
-    last: 2,
-    step: 1,
-};
+const TWO_KEYS: Keys = Keys::between(1, 2);
 
 /// Every command of the family, and those of Redis' server family that concern keys.
 pub const TABLE: &[Spec] = &[
     write("DEL", "key [key ...]", del)
         .doc("Deletes keys.", "1.0.0", "O(N), N the number of keys and of the elements they hold")
-        .arity(-2)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("del")),
     write("UNLINK", "key [key ...]", del)
         .doc("Deletes keys: the same as DEL, which never waits for memory here.", "4.0.0", "O(N), N the number of keys")
-        .arity(-2)
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
@@ -45,87 +41,73 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Writes("unlink")),
     read("EXISTS", "key [key ...]", exists)
         .doc("Counts those of the keys that exist, one named twice as two.", "1.0.0", "O(N), N the number of keys")
-        .only_looks()
-        .arity(-2)
+        .no_touch()
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RO"]]),
     read("TYPE", "key", kind)
         .doc("Returns what kind of value a key holds.", "1.0.0", "O(1)")
-        .only_looks()
-        .arity(2)
+        .no_touch()
         .flags(FAST)
         .access(&[&["RO"]]),
     read("TOUCH", "key [key ...]", exists)
         .doc("Counts those of the keys that exist and marks them as used.", "3.2.1", "O(N), N the number of keys")
-        .arity(-2)
         .flags(FAST)
         .keys(Keys::ALL)
         .split(Combine::Sum)
         .access(&[&["RO"]]),
     write("EXPIRE", "key seconds [NX | XX | GT | LT]", expire::expire)
         .doc("Lets a key expire after so many seconds.", "1.0.0", "O(1)")
-        .arity(-3)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("PEXPIRE", "key milliseconds [NX | XX | GT | LT]", expire::pexpire)
         .doc("Lets a key expire after so many milliseconds.", "2.6.0", "O(1)")
-        .arity(-3)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("EXPIREAT", "key unix-time-seconds [NX | XX | GT | LT]", expire::expireat)
         .doc("Lets a key expire at a time in seconds.", "1.2.0", "O(1)")
-        .arity(-3)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("PEXPIREAT", "key unix-time-milliseconds [NX | XX | GT | LT]", expire::pexpireat)
         .doc("Lets a key expire at a time in milliseconds.", "2.6.0", "O(1)")
-        .arity(-3)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     read("TTL", "key", expire::ttl)
         .doc("Returns in how many seconds a key expires.", "1.0.0", "O(1)")
-        .only_looks()
-        .arity(2)
+        .no_touch()
         .flags(FAST)
         .tips(&["nondeterministic_output"]),
     read("PTTL", "key", expire::pttl)
         .doc("Returns in how many milliseconds a key expires.", "2.6.0", "O(1)")
-        .only_looks()
-        .arity(2)
+        .no_touch()
         .flags(FAST)
         .tips(&["nondeterministic_output"]),
     read("EXPIRETIME", "key", expire::expiretime)
         .doc("Returns the time in seconds at which a key expires.", "7.0.0", "O(1)")
-        .only_looks()
-        .arity(2)
+        .no_touch()
         .flags(FAST),
     read("PEXPIRETIME", "key", expire::pexpiretime)
         .doc("Returns the time in milliseconds at which a key expires.", "7.0.0", "O(1)")
-        .only_looks()
-        .arity(2)
+        .no_touch()
         .flags(FAST),
     write("PERSIST", "key", expire::persist)
         .doc("Lets a key live until it is deleted.", "2.2.0", "O(1)")
-        .arity(2)
         .flags(FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Expiry),
     write("RENAME", "key newkey", rename)
         .doc("Gives what a key holds another name, in place of whatever that named.", "1.0.0", "O(1)")
-        .arity(3)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "update"]])
         .events(Events::Moves("rename_from", "rename_to"))
         .key_by_key(KeyByKey::Rename),
     write("RENAMENX", "key newkey", renamenx)
         .doc("Gives what a key holds another name unless that is taken.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(FAST)
         .keys(TWO_KEYS)
         .access(&[&["RW", "access", "delete"], &["OW", "insert"]])
@@ -140,7 +122,6 @@ pub const TABLE: &[Spec] = &[
             "6.2.0",
             "O(N), N the number of elements; O(1) for strings",
         )
-        .arity(-3)
         .flags(Flags::WRITE.and(Flags::DENYOOM))
         .keys(TWO_KEYS)
         .access(&[&["RO", "access"], &["OW", "update"]]),
@@ -149,7 +130,6 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Moves("move_from", "move_to"))
         .reach(Reach::DatabasesFrom(2))
         .doc("Moves a key to another database unless it has one of that name.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::WRITE.and(FAST))
         .keys(Keys::FIRST),
     dump::DUMP,
@@ -162,7 +142,6 @@ pub const TABLE: &[Spec] = &[
         .mark(Mark::UsesAllKeys)
         .reach(Reach::DatabasesFrom(1))
         .doc("Exchanges the keys of two databases.", "4.0.0", "O(N), N the number of keys and elements in both")
-        .arity(3)
         .flags(Flags::WRITE.and(FAST))
         .categories(&["keyspace", "dangerous"]),
     cluster("RANDOMKEY", "", keyspace::randomkey)
@@ -171,7 +150,6 @@ pub const TABLE: &[Spec] = &[
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
     cluster("KEYS", "pattern", keyspace::keys)
         .doc("Returns all keys whose name matches a pattern.", "1.0.0", "O(N), N the number of keys in the database")
-        .arity(2)
         .flags(Flags::READONLY)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"]),
@@ -181,7 +159,6 @@ pub const TABLE: &[Spec] = &[
             "2.8.0",
             "O(1) a step, O(N) the whole walk, N the number of keys",
         )
-        .arity(-2)
         .flags(Flags::READONLY)
         .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
     server("DBSIZE", "", keyspace::dbsize)
@@ -195,7 +172,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(P), P the number of partitions; rows go in the background",
         )
-        .arity(-1)
         .flags(Flags::WRITE)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
@@ -206,14 +182,12 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(P), P the number of partitions; rows go in the background",
         )
-        .arity(-1)
         .flags(Flags::WRITE)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
     write("SORT", SORT_SYNTAX, sort::sort)
         .doc("Returns the elements of a list, set or sorted set in order, or writes them to a list.", "1.0.0", SORTING)
-        .arity(-2)
-        .flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS))
+        .flags(Flags::DENYOOM)
         .keys(Keys::Found(sort::keys, &[KeySearch::At(1), KeySearch::Unknown]))
         .access(&[&["RO", "access"], &["OW", "update"]])
         .categories(SORTED)
@@ -222,19 +196,16 @@ pub const TABLE: &[Spec] = &[
         .key_by_key(KeyByKey::Sort),
     read("SORT_RO", SORT_RO_SYNTAX, sort::sort_ro)
         .doc("Returns the elements of a list, set or sorted set in order.", "7.0.0", SORTING)
-        .arity(-2)
         .flags(Flags::MOVABLEKEYS)
         .categories(SORTED)
         .reads_undeclared_keys(sort::reads_undeclared_keys)
         .key_by_key(KeyByKey::Sort),
     Spec::new("OBJECT", "", Group::Generic, Handler::Container)
         .doc("Tells how a value is kept.", "2.2.3", "Depends on the subcommand")
-        .arity(-2)
         .children(OBJECT)
         .categories(&[]),
     cluster("WAIT", "numreplicas timeout", keyspace::wait)
         .doc("Waits until so many other replicas have what this connection wrote.", "3.0.0", "O(1)")
-        .arity(3)
         .categories(CONNECTION)
         .tips(TO_ALL)
         .in_script(InScript::DoesNotWait(|| Reply::Int(0))),
@@ -244,7 +215,6 @@ pub const TABLE: &[Spec] = &[
             "7.2.0",
             "O(1)",
         )
-        .arity(4)
         .flags(Flags::NOSCRIPT)
         .categories(CONNECTION)
         .tips(TO_ALL)
@@ -275,7 +245,6 @@ const OBJECT: &[Spec] = &[
     Spec::new("HELP", "", Group::Generic, Handler::Node(help))
         .of("OBJECT")
         .doc("Lists the subcommands.", "6.2.0", "O(1)")
-        .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE)),
     object("IDLETIME", object::idletime)
         .doc("Returns how many seconds ago a key was last used.", "2.2.3", "O(1)")
@@ -285,41 +254,28 @@ const OBJECT: &[Spec] = &[
         .tips(&["nondeterministic_output"]),
 ];
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Generic, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Generic, Handler::Write(run)).keys(Keys::FIRST)
 }
 
-const fn cluster(name: &'static str, syntax: &'static str, run: keyspace::Asks) -> Spec {
+const fn cluster(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
     Spec::new(name, syntax, Group::Generic, Handler::Cluster(run))
 }
 
-const fn server(name: &'static str, syntax: &'static str, run: keyspace::Asks) -> Spec {
+const fn server(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Cluster(run))
 }
 
-const fn object(name: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn object(name: &'static str, run: ReadFn) -> Spec {
     read(name, "key", run)
         .of("OBJECT")
-        .arity(3)
-        .keys(Keys::Range {
-            first: 2,
-            last: 2,
-            step: 1,
-        })
+        .keys(Keys::at(2))
         .access(&[&["RO"]])
-        .only_looks()
+        .no_touch()
 }
 
 fn del(call: &Call, draft: &mut Draft) -> Answer {

@@ -4,12 +4,12 @@
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::causality::Text;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::Answer;
 use crate::commands::elements::piece;
 use crate::commands::list;
-use crate::model::look::written_ms;
-use crate::model::{Look, View};
+use crate::model::read_keys::written_ms;
+use crate::model::{ReadKeys, View};
 use crate::resp::Reply;
 
 /// Longest string that Redis keeps in one piece with its header, in bytes.
@@ -80,9 +80,7 @@ pub(in crate::commands) fn idletime(call: &Call, view: &mut View) -> Answer {
             .into());
     }
     let used = usage.used_ms(written_ms(&cell).unwrap_or(now));
-    Ok(Reply::Int(
-        i64::try_from(now.saturating_sub(used) / 1000).unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(now.saturating_sub(used) / 1000))
 }
 
 fn of_text(call: &Call, view: &mut View, answer: impl Fn(&Text) -> Reply) -> Answer {

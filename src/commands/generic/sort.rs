@@ -10,13 +10,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::base::num::parse_f64;
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, WRONG_TYPE};
 use crate::commands::elements::member_of;
 use crate::commands::list;
 use crate::commands::zset::RankWindow;
 use crate::model::name::name_of;
-use crate::model::{Draft, Fault, Look, View};
+use crate::model::{Draft, Fault, ReadKeys, View};
 use crate::resp::Reply;
 
 /// The parsed options of `SORT`.
@@ -253,10 +253,10 @@ fn number(text: &[u8]) -> Option<f64> {
 
 /// The elements of a key in the order in which it has them.
 fn elements_of(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
 ) -> Result<(Option<Kind>, Vec<Bytes>), CommandError> {
-    let (holds, now) = (look.holds(key)?, look.now());
+    let (holds, now) = (reader.holds(key)?, reader.now());
     let Some(kind) = holds.kind() else {
         return Ok((None, Vec::new()));
     };
@@ -267,14 +267,14 @@ fn elements_of(
         return Err(WRONG_TYPE.into());
     };
     if kind == Kind::Zset {
-        let members = RankWindow::end(false, u64::MAX).read(look, key, held)?;
+        let members = RankWindow::end(false, u64::MAX).read(reader, key, held)?;
         return Ok((
             Some(kind),
             members.into_iter().map(|scored| scored.member).collect(),
         ));
     }
     let mut elements = Vec::new();
-    look.each(key, held, |element| {
+    reader.each(key, held, |element| {
         elements.push(if kind == Kind::List {
             element.text(now)
         } else {
@@ -359,7 +359,7 @@ pub(super) fn sort(call: &Call, draft: &mut Draft) -> Answer {
     };
     let shown: Vec<Bytes> = shown.into_iter().map(Option::unwrap_or_default).collect();
     list::replace(draft, target, &shown)?;
-    Ok(Reply::Int(i64::try_from(shown.len()).unwrap_or(i64::MAX)))
+    Ok(int_reply(shown.len()))
 }
 
 #[cfg(test)]

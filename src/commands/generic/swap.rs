@@ -16,8 +16,8 @@ use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
-use crate::model::look::ExportedElement;
-use crate::model::{Draft, Fault, Image, KeyContents, Look};
+use crate::model::read_keys::ExportedElement;
+use crate::model::{Draft, Fault, Image, KeyContents, ReadKeys};
 use crate::resp::Reply;
 
 /// The error for databases beyond the limits.
@@ -47,7 +47,7 @@ fn databases(call: &Call) -> Result<[Db; 2], CommandError> {
 
 pub(super) fn swapdb(call: &Call, draft: &mut Draft) -> Answer {
     let dbs = databases(call)?;
-    if !dbs.iter().all(|db| draft.reaches(*db)) {
+    if !dbs.iter().all(|db| draft.scope().reaches(*db)) {
         return Err(Obstacle::OtherRegion.into());
     }
     if dbs[0] == dbs[1] {
@@ -155,6 +155,6 @@ impl TakenKey {
             draft.put_image(key, image)?;
         }
         draft.end_at(key, self.holds.text, self.holds.ends)?;
-        draft.put_exported_elements(key, self.elements)
+        draft.editor().put_exported_elements(key, self.elements)
     }
 }

@@ -12,11 +12,11 @@ use super::core::call::{Call, Cursor};
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX};
 use super::core::handling::Mark;
 use super::core::notify::Events;
-use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::zset::{Conditions, add, score};
 use crate::base::kind::Kind;
 use crate::base::num::{format_17_places, parse_f64};
-use crate::model::{Draft, Look, View};
+use crate::model::{Draft, ReadKeys, View};
 use crate::resp::Reply;
 
 pub use search::to_store;
@@ -25,19 +25,15 @@ pub use search::to_store;
 pub const TABLE: &[Spec] = &[
     write("GEOADD", "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", geoadd)
         .doc("Adds places to a sorted set, or moves them.", "3.2.0", "O(N), N the number of places")
-        .arity(-5)
         .access(&[&["RW", "update"]])
         .events(Events::Writes("zadd"))
         .mark(Mark::MayAddNothing),
     read("GEOPOS", "key [member [member ...]]", geopos)
-        .doc("Returns the longitudes and latitudes of places.", "3.2.0", "O(N), N the number of places")
-        .arity(-2),
+        .doc("Returns the longitudes and latitudes of places.", "3.2.0", "O(N), N the number of places"),
     read("GEOHASH", "key [member [member ...]]", geohash)
-        .doc("Returns the geohashes of places.", "3.2.0", "O(N), N the number of places")
-        .arity(-2),
+        .doc("Returns the geohashes of places.", "3.2.0", "O(N), N the number of places"),
     read("GEODIST", "key member1 member2 [M | KM | FT | MI]", geodist)
-        .doc("Returns how far two places are from each other.", "3.2.0", "O(1)")
-        .arity(-4),
+        .doc("Returns how far two places are from each other.", "3.2.0", "O(1)"),
     read(
         "GEOSEARCH",
         "key <<FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
@@ -45,8 +41,7 @@ pub const TABLE: &[Spec] = &[
          longitude latitude [longitude latitude ...]> [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]",
         search::geosearch,
     )
-    .doc("Returns the places within a circle, a rectangle or a polygon.", "6.2.0", NEAR)
-    .arity(-7),
+    .doc("Returns the places within a circle, a rectangle or a polygon.", "6.2.0", NEAR),
     write(
         "GEOSEARCHSTORE",
         "destination source <<FROMMEMBER member | FROMLONLAT longitude latitude> <BYRADIUS radius <M | KM | FT | MI> | \
@@ -55,8 +50,7 @@ pub const TABLE: &[Spec] = &[
         search::store,
     )
     .doc("Writes the places within a circle, a rectangle or a polygon to a key.", "6.2.0", NEAR)
-    .arity(-8)
-    .keys(Keys::Range { first: 1, last: 2, step: 1 })
+    .keys(Keys::between(1, 2))
     .access(&[&["OW", "update"], &["RO", "access"]])
     .events(Events::Writes("geosearchstore"))
     .key_by_key(KeyByKey::StorePlaces),
@@ -67,8 +61,6 @@ pub const TABLE: &[Spec] = &[
         search::store,
     )
     .doc("Returns the places within a circle, or writes them to a key.", "3.2.0", NEAR)
-    .arity(-6)
-    .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 6), KeySearch::After("STOREDIST", 6)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
@@ -81,8 +73,6 @@ pub const TABLE: &[Spec] = &[
         search::store,
     )
     .doc("Returns the places within a circle around one, or writes them to a key.", "3.2.0", NEAR)
-    .arity(-5)
-    .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(search::keys_of_radius, &[KeySearch::At(1), KeySearch::After("STORE", 5), KeySearch::After("STOREDIST", 5)]))
     .access(&[&["RO", "access"], &["OW", "update"]])
     .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
@@ -95,7 +85,6 @@ pub const TABLE: &[Spec] = &[
         search::geosearch,
     )
     .doc("Returns the places within a circle.", "3.2.10", NEAR)
-    .arity(-6)
     .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument"),
     read(
         "GEORADIUSBYMEMBER_RO",
@@ -103,25 +92,16 @@ pub const TABLE: &[Spec] = &[
         search::geosearch,
     )
     .doc("Returns the places within a circle around one.", "3.2.10", NEAR)
-    .arity(-5)
     .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments"),
 ];
 
 const NEAR: &str = "O(N+M*log(M)), N the places nearby, M those within";
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Geo, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Geo, Handler::Write(run))
         .keys(Keys::FIRST)
         .flags(Flags::DENYOOM)

@@ -10,9 +10,9 @@ use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::zset::{RankWindow, Scored, place_at, replace, score};
-use crate::model::look::{HeldKind, PAGE};
+use crate::model::read_keys::{HeldKind, PAGE};
 use crate::model::score::place_of;
-use crate::model::{Draft, Fault, Look, View};
+use crate::model::{Draft, Fault, ReadKeys, View};
 use crate::resp::Reply;
 
 /// The keys of GEORADIUS and GEORADIUSBYMEMBER: where places are, and where they are written.
@@ -82,11 +82,15 @@ struct Source<'a> {
 
 impl Source<'_> {
     /// Where a member is; nowhere as long as there is no key.
-    fn point(&self, look: &mut impl Look, member: &Bytes) -> Result<Option<Point>, CommandError> {
+    fn point(
+        &self,
+        reader: &mut impl ReadKeys,
+        member: &Bytes,
+    ) -> Result<Option<Point>, CommandError> {
         if self.held.is_none() {
             return Ok(None);
         }
-        let score = score(look, self.key, self.held, member)?;
+        let score = score(reader, self.key, self.held, member)?;
         Ok(Some(Point::of_score(
             score.ok_or("ERR could not decode requested zset member")?,
         )))
@@ -94,7 +98,10 @@ impl Source<'_> {
 }
 
 impl Asked {
-    fn parse(call: &Call, look: &mut impl Look) -> Result<(Asked, Option<HeldKind>), CommandError> {
+    fn parse(
+        call: &Call,
+        reader: &mut impl ReadKeys,
+    ) -> Result<(Asked, Option<HeldKind>), CommandError> {
         let (form, stores) = match call.spec.name {
             "GEOSEARCH" => (Form::Search, false),
             "GEOSEARCHSTORE" => (Form::Search, true),
@@ -105,7 +112,7 @@ impl Asked {
         let key = call.arg(at);
         let source = Source {
             key,
-            held: look.open(key, Kind::Zset)?,
+            held: reader.open(key, Kind::Zset)?,
         };
         let mut asked = Asked {
             metres: 1.0,
@@ -120,7 +127,7 @@ impl Asked {
                 asked.circle(&mut rest)?;
             }
             Form::ByMember => {
-                asked.middle = source.point(look, rest.expect()?)?;
+                asked.middle = source.point(reader, rest.expect()?)?;
                 // As Redis: of an absent key nothing is looked at but where the answer goes.
                 match source.held {
                     Some(_) => asked.circle(&mut rest)?,
@@ -134,7 +141,7 @@ impl Asked {
         while !rest.rest().is_empty() {
             let taken = asked.take_common(&mut rest)?
                 || match form {
-                    Form::Search => asked.take_search(&mut rest, look, &source, stores)?,
+                    Form::Search => asked.take_search(&mut rest, reader, &source, stores)?,
                     _ => !call.spec.name.ends_with("_RO") && asked.take_target(&mut rest)?,
                 };
             if !taken {
@@ -172,7 +179,7 @@ impl Asked {
     fn take_search(
         &mut self,
         rest: &mut Cursor,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         source: &Source,
         stores: bool,
     ) -> Result<bool, CommandError> {
@@ -186,7 +193,7 @@ impl Asked {
         } else if self.polygon.is_some() {
             return Ok(false);
         } else if left > 1 && !from_point && rest.take("FROMMEMBER") {
-            self.middle = source.point(look, rest.expect()?)?;
+            self.middle = source.point(reader, rest.expect()?)?;
             self.around_member = true;
         } else if left > 2 && !self.around_member && rest.take("FROMLONLAT") {
             self.middle = Some(point(rest)?);
@@ -296,7 +303,7 @@ impl Asked {
     /// The places, in the order that was asked for.
     fn find(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         key: &[u8],
         held: Option<HeldKind>,
     ) -> Result<Vec<Found>, Fault> {
@@ -313,7 +320,7 @@ impl Asked {
             if found.len() >= most {
                 break;
             }
-            find_in(look, key, held, tile, &mut found, most, |point| {
+            find_in(reader, key, held, tile, &mut found, most, |point| {
                 let is_inside = self.polygon.as_ref().is_none_or(|it| it.contains(point));
                 shape.distance(middle, point).filter(|_| is_inside)
             })?;
@@ -379,7 +386,7 @@ impl Asked {
 
 /// Adds the places of a tile that `distance` answers for, until there are `most`.
 fn find_in(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     tile: Tile,
@@ -396,7 +403,7 @@ fn find_in(
             to: Some(to.clone()),
             ..RankWindow::end(false, PAGE as u64)
         };
-        let page = window.read(look, key, held)?;
+        let page = window.read(reader, key, held)?;
         let Some(last) = page.last() else {
             return Ok(());
         };
@@ -434,9 +441,9 @@ pub fn store(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// What such a command writes.
-pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, CommandError> {
-    let (asked, held) = Asked::parse(call, look)?;
-    let found = asked.find(look, source(call), held)?;
+pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
+    let (asked, held) = Asked::parse(call, reader)?;
+    let found = asked.find(reader, source(call), held)?;
     Ok(asked.stored(found))
 }
 

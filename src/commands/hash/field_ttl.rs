@@ -14,12 +14,12 @@ use crate::causality::expiry::Deadline;
 use crate::commands::core::call::{Call, Cursor, int};
 use crate::commands::core::errors::{Answer, CommandError, invalid_expire, quoted, wrong_arity};
 use crate::commands::core::notify::{Events, FieldEvents};
-use crate::commands::core::spec::{Flags, Spec};
+use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
 use crate::commands::string::kept;
-use crate::model::look::HeldKind;
-use crate::model::{Became, Draft, Fault, Look, Ttl, View, Visible};
+use crate::model::read_keys::HeldKind;
+use crate::model::{Became, Draft, Fault, ReadKeys, Ttl, View, Visible};
 use crate::resp::Reply;
 
 /// Commands of later versions of Redis than 7.2.
@@ -44,21 +44,19 @@ pub const LATER: &[Spec] = &[
     .events(Events::Fields(field_events::of_expiry)),
     write("HPERSIST", "key FIELDS numfields field [field ...]", persist)
         .doc("Takes the end of fields of a hash away.", "7.4.0", "O(N), N the number of fields")
-        .arity(-5)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(field_events::PERSIST),
-    tells("HTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
+    reads_ttl("HTTL", |c, v| report_deadline(c, v, |end, now| end.saturating_sub(now).div_ceil(1000)))
         .doc("Returns in how many seconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
-    tells("HPTTL", |c, v| tell(c, v, |end, now| end.saturating_sub(now)))
+    reads_ttl("HPTTL", |c, v| report_deadline(c, v, |end, now| end.saturating_sub(now)))
         .doc("Returns in how many milliseconds fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
-    tells("HEXPIRETIME", |c, v| tell(c, v, |end, _| end.div_ceil(1000)))
+    reads_ttl("HEXPIRETIME", |c, v| report_deadline(c, v, |end, _| end.div_ceil(1000)))
         .doc("Returns at which second fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
-    tells("HPEXPIRETIME", |c, v| tell(c, v, |end, _| end))
+    reads_ttl("HPEXPIRETIME", |c, v| report_deadline(c, v, |end, _| end))
         .doc("Returns at which millisecond fields of a hash end.", "7.4.0", "O(N), N the number of fields"),
     write("HGETDEL", "key FIELDS numfields field [field ...]", getdel)
         .doc("Returns fields of a hash and removes them.", "8.0.0", "O(N), N the number of fields")
-        .arity(-5)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
         .events(field_events::DELETE),
@@ -69,7 +67,6 @@ pub const LATER: &[Spec] = &[
         getex,
     )
     .doc("Returns fields of a hash and changes when they end.", "8.0.0", "O(N), N the number of fields")
-    .arity(-5)
     .flags(Flags::FAST)
     .access(&[&["RW", "access", "update"]])
     .events(Events::Fields(field_events::of_expiry)),
@@ -80,26 +77,19 @@ pub const LATER: &[Spec] = &[
         setex,
     )
     .doc("Writes fields of a hash and says when they end.", "8.0.0", "O(N), N the number of fields")
-    .arity(-6)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .events(Events::Fields(setex_events)),
 ];
 
-const fn ends(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn ends(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     write(name, syntax, run)
-        .arity(-6)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
 }
 
-const fn tells(name: &'static str, run: fn(&Call, &mut View) -> Answer) -> Spec {
+const fn reads_ttl(name: &'static str, run: ReadFn) -> Spec {
     read(name, "key FIELDS numfields field [field ...]", run)
-        .arity(-5)
         .flags(Flags::FAST)
         .access(&[&["RO", "access"]])
 }
@@ -216,14 +206,14 @@ fn each_field(
 
 /// When a field ends; none if there is no such field.
 fn end_of(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: Option<HeldKind>,
     field: &[u8],
 ) -> Result<Option<Deadline>, Fault> {
     let Some(held) = held else { return Ok(None) };
-    let now = look.now();
-    let element = look.element(key, held, &name_of(field))?;
+    let now = reader.now();
+    let element = reader.element(key, held, &name_of(field))?;
     Ok(element.and_then(|element| {
         Visible::of(element.cell.versions(), now).map(|visible| visible.deadline())
     }))
@@ -281,7 +271,7 @@ fn persist(call: &Call, draft: &mut Draft) -> Answer {
     })
 }
 
-fn tell(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -> Answer {
+fn report_deadline(call: &Call, view: &mut View, of: impl Fn(u64, u64) -> u64) -> Answer {
     let (key, now) = (call.arg(1), view.now());
     let held = view.open(key, Kind::Hash)?;
     let fields = fields(call, &mut call.cursor(2))?;

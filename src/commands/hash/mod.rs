@@ -11,15 +11,16 @@ use bytes::Bytes;
 
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError, NOT_A_FLOAT, SYNTAX, wrong_arity};
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, scan};
 use super::string::kept;
 use crate::base::kind::Kind;
 use crate::base::num::{add_decimal, parse_long_double};
 use crate::causality::expiry::Deadline;
-use crate::model::look::HeldKind;
-use crate::model::{Draft, Element, Fault, IncrError, Look, Ttl, View};
+use crate::commands::core::call::int_reply;
+use crate::model::read_keys::HeldKind;
+use crate::model::{Draft, Element, Fault, IncrError, ReadKeys, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 /// Every command of the family that Redis 7.2 has.
@@ -30,7 +31,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(field_events::SET),
@@ -40,7 +40,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
@@ -51,7 +50,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(1)",
         )
-        .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(field_events::SET),
@@ -61,7 +59,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(field_events::DELETE),
@@ -71,7 +68,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(1)",
         )
-        .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
         .events(field_events::INCREMENT),
@@ -81,14 +77,12 @@ pub const TABLE: &[Spec] = &[
             "2.6.0",
             "O(1)",
         )
-        .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "access", "update"]])
         .events(field_events::INCREMENT_FLOAT)
         .argument_kinds(&[("increment", ArgumentKind::Double)]),
     read("HGET", "key field", hget)
         .doc("Returns a field of a hash.", "2.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::FAST),
     read("HMGET", "key field [field ...]", hmget)
         .doc(
@@ -96,21 +90,17 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(-3)
         .flags(Flags::FAST),
     read("HEXISTS", "key field", hexists)
         .doc("Says whether a hash has a field.", "2.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("HSTRLEN", "key field", hstrlen)
         .doc("Returns the length of a field of a hash.", "3.2.0", "O(1)")
-        .arity(3)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("HLEN", "key", hlen)
         .doc("Returns the number of fields of a hash.", "2.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("HGETALL", "key", hgetall)
@@ -119,7 +109,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("HKEYS", "key", hkeys)
         .doc(
@@ -127,7 +116,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("HVALS", "key", hvals)
         .doc(
@@ -135,7 +123,6 @@ pub const TABLE: &[Spec] = &[
             "2.0.0",
             "O(N), N the number of fields",
         )
-        .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("HRANDFIELD", "key [count [WITHVALUES]]", hrandfield)
         .doc(
@@ -143,7 +130,6 @@ pub const TABLE: &[Spec] = &[
             "6.2.0",
             "O(N), N the number of fields returned",
         )
-        .arity(-2)
         .tips(&["nondeterministic_output"]),
     read(
         "HSCAN",
@@ -155,25 +141,16 @@ pub const TABLE: &[Spec] = &[
         "2.8.0",
         "O(N), N the number of fields returned",
     )
-    .arity(-3)
     .tips(&["nondeterministic_output"]),
 ];
 
 pub use field_ttl::LATER;
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Hash, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Hash, Handler::Write(run)).keys(Keys::FIRST)
 }
 
@@ -267,14 +244,14 @@ fn check_float(by: &[u8]) -> Result<(), CommandError> {
 
 /// The value of a field of what was opened.
 fn text(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: Option<HeldKind>,
     field: &[u8],
 ) -> Result<Option<Bytes>, Fault> {
     let Some(held) = held else { return Ok(None) };
-    let now = look.now();
-    Ok(look
+    let now = reader.now();
+    Ok(reader
         .element(key, held, &name_of(field))?
         .map(|element| element.text(now)))
 }
@@ -314,9 +291,7 @@ fn hstrlen(call: &Call, view: &mut View) -> Answer {
 
 fn hlen(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Hash)?;
-    Ok(Reply::Int(held.map_or(0, |held| {
-        i64::try_from(held.count).unwrap_or(i64::MAX)
-    })))
+    Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
 fn hgetall(call: &Call, view: &mut View) -> Answer {

@@ -14,8 +14,9 @@ use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::handling::Mark;
 use super::core::notify::Events;
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, Spec, WriteFn};
 use crate::causality::Cell;
+use crate::commands::core::call::int_reply;
 use crate::model::ReadText;
 use crate::model::{Draft, Ttl, View, Visible};
 use crate::resp::Reply;
@@ -28,7 +29,6 @@ pub const TABLE: &[Spec] = &[
             "2.8.9",
             "O(N), N the number of elements",
         )
-        .arity(-2)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Writes("pfadd")),
@@ -43,7 +43,6 @@ pub const TABLE: &[Spec] = &[
         "2.8.9",
         "O(N), N the number of keys",
     )
-    .arity(-2)
     .keys(Keys::ALL)
     .mark(Mark::CountsAsWrite),
     write("PFMERGE", "destkey [sourcekey [sourcekey ...]]", pfmerge)
@@ -52,7 +51,6 @@ pub const TABLE: &[Spec] = &[
             "2.8.9",
             "O(N), N the number of keys",
         )
-        .arity(-2)
         .flags(Flags::DENYOOM)
         .keys(Keys::ALL)
         .access(&[&["RW", "access", "insert"], &["RO", "access"]])
@@ -60,23 +58,14 @@ pub const TABLE: &[Spec] = &[
         .key_by_key(KeyByKey::MergeCounts),
     write("PFDEBUG", "subcommand key", pfdebug)
         .doc("Shows how a HyperLogLog is kept.", "2.8.9", "N/A")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::ADMIN))
-        .keys(Keys::Range {
-            first: 2,
-            last: 2,
-            step: 1,
-        })
+        .keys(Keys::at(2))
         .access(&[&["RW", "access"]])
         .internal()
         .events(Events::Writes("pfdebug")),
 ];
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Hyperloglog, Handler::Write(run)).keys(Keys::FIRST)
 }
 
@@ -139,9 +128,7 @@ fn pfadd(call: &Call, draft: &mut Draft) -> Answer {
 
 fn pfcount(call: &Call, view: &mut View) -> Answer {
     let all = noted_in_all(call.keys(), view)?;
-    Ok(Reply::Int(
-        i64::try_from(all.estimate()).unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(all.estimate()))
 }
 
 fn noted_in_all<'a>(

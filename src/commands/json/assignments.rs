@@ -254,7 +254,7 @@ pub(super) fn del(call: &Call, draft: &mut Draft) -> Answer {
             .count(),
     );
     if path.is_root() || (on_top > 0 && editor.document.length(&root)? == on_top as u64) {
-        editor.document.look.remove(key)?;
+        editor.document.reader.remove(key)?;
     } else {
         nodes.iter().try_for_each(|node| editor.remove(node))?;
     }

@@ -9,8 +9,8 @@ use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use crate::commands::core::errors::CommandError;
-use crate::model::look::{NEAR, Span};
-use crate::model::{Element, Fault, HeldKind, Look};
+use crate::model::read_keys::{NEAR, Span};
+use crate::model::{Element, Fault, HeldKind, ReadKeys};
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
@@ -48,10 +48,7 @@ fn child_of(parent: &Node, (address, record): (Address, Record)) -> Node {
 }
 
 fn span(range: &Range<Address>) -> Span<'_> {
-    Span {
-        from: &range.start.0,
-        to: Some(&range.end.0),
-    }
+    Span::new(&range.start.0, Some(&range.end.0))
 }
 
 /// Bounds the work of a command: each `..` or `[0,0]` of a short path multiplies it.
@@ -77,28 +74,28 @@ impl Effort {
 
 /// A document for the length of one command.
 pub(super) struct Document<'a, L> {
-    pub look: &'a mut L,
+    pub reader: &'a mut L,
     pub key: &'a [u8],
     pub effort: Effort,
     held: HeldKind,
 }
 
-impl<'a, L: Look> Document<'a, L> {
+impl<'a, L: ReadKeys> Document<'a, L> {
     /// None if the key is absent.
-    pub fn open(look: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
-        match look.open(key, Kind::Json) {
+    pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
+        match reader.open(key, Kind::Json) {
             Err(Fault::WrongKind) => Err("Existing key has wrong Redis type".into()),
-            held => Ok(held?.map(|held| Document::new(look, key, held))),
+            held => Ok(held?.map(|held| Document::new(reader, key, held))),
         }
     }
 
-    pub fn new(look: &'a mut L, key: &'a [u8], held: HeldKind) -> Self {
+    pub fn new(reader: &'a mut L, key: &'a [u8], held: HeldKind) -> Self {
         let effort = Effort {
             left: held.count.saturating_mul(64).saturating_add(1 << 21),
             growth: HEADROOM.growth(),
         };
         Document {
-            look,
+            reader,
             key,
             effort,
             held,
@@ -147,7 +144,7 @@ impl<'a, L: Look> Document<'a, L> {
         Ok(match self.few(&range)? {
             Some(rows) => rows.len() as u64,
             None => self
-                .look
+                .reader
                 .count_in(self.key, self.held, Kind::Json.tag(), span(&range))?,
         })
     }
@@ -157,7 +154,7 @@ impl<'a, L: Look> Document<'a, L> {
         if indexes.is_empty() {
             return Ok(Vec::new());
         }
-        let (range, now) = (array.children(), self.look.now());
+        let (range, now) = (array.children(), self.reader.now());
         let rows = if let Some(rows) = self.few(&range)? {
             let wanted = rows
                 .into_iter()
@@ -168,12 +165,12 @@ impl<'a, L: Look> Document<'a, L> {
                 .collect::<Result<_>>()?
         } else {
             // The command may have changed the number of rows.
-            let held = self.look.open(self.key, Kind::Json)?.unwrap_or(self.held);
+            let held = self.reader.open(self.key, Kind::Json)?.unwrap_or(self.held);
             let first = self
-                .look
+                .reader
                 .rank(self.key, held, Kind::Json.tag(), &range.start.0)?;
             let mut bound = |index: u64| -> Result<Address> {
-                let name = self.look.at_rank(
+                let name = self.reader.at_rank(
                     self.key,
                     held,
                     Kind::Json.tag(),
@@ -243,18 +240,19 @@ impl<'a, L: Look> Document<'a, L> {
         if !self.fits(address) {
             return Ok(None);
         }
-        let Some(row) = self.look.element(self.key, self.held, &address.0)? else {
+        let Some(row) = self.reader.element(self.key, self.held, &address.0)? else {
             return Ok(None);
         };
-        Ok(Some(self.effort.read(row, self.look.now())?.1))
+        Ok(Some(self.effort.read(row, self.reader.now())?.1))
     }
 
     fn rows(&mut self, range: &Range<Address>) -> Result<Vec<(Address, Record)>> {
-        let (mut rows, now) = (Vec::new(), self.look.now());
+        let (mut rows, now) = (Vec::new(), self.reader.now());
         if !range.is_empty() {
-            self.look.each_in(self.key, self.held, span(range), |row| {
-                self.effort.read(row, now).map(|row| rows.push(row))
-            })?;
+            self.reader
+                .each_in(self.key, self.held, span(range), |row| {
+                    self.effort.read(row, now).map(|row| rows.push(row))
+                })?;
         }
         Ok(rows)
     }
@@ -263,7 +261,7 @@ impl<'a, L: Look> Document<'a, L> {
     fn few(&mut self, range: &Range<Address>) -> Result<Option<Vec<Element>>> {
         self.effort.spend(range.start.0.len())?;
         let (rows, next) = self
-            .look
+            .reader
             .page(self.key, self.held, span(range), NEAR as usize)?;
         Ok(next.is_none().then_some(rows))
     }

@@ -51,7 +51,7 @@ impl<'a, 'd> Editor<'a, 'd> {
     }
 
     fn new(document: Document<'a, Draft<'d>>) -> Result<Self> {
-        check_members(document.look)?;
+        check_members(document.reader)?;
         Ok(Editor {
             document,
             renewed: BTreeSet::new(),
@@ -104,7 +104,7 @@ impl<'a, 'd> Editor<'a, 'd> {
         let right = positions.next();
         self.renew(array)?;
         for value in values {
-            let dot = self.document.look.next_dot(self.document.key)?;
+            let dot = self.document.reader.next_dot(self.document.key)?;
             let position = Position::between(left.as_ref(), right.as_ref(), dot);
             self.write(array.address.element(&position), 0, value, 0)?;
             left = Some(position);
@@ -191,13 +191,13 @@ impl<'a, 'd> Editor<'a, 'd> {
 
     fn remove_row(&mut self, address: &Address) -> Result<()> {
         self.document
-            .look
+            .reader
             .remove_element(self.document.key, Kind::Json, &address.0)?;
         Ok(self.document.effort.growth.measure()?)
     }
 
     fn put(&mut self, address: &Address, data: Bytes) -> Result<()> {
-        self.document.look.put_element(
+        self.document.reader.put_element(
             self.document.key,
             Kind::Json,
             &address.0,

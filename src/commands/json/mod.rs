@@ -13,12 +13,9 @@ mod updates;
 
 pub(super) use self::assignments::restore_document;
 pub(super) use self::stored_form::JsonRows;
-use super::core::call::Call;
-use super::core::errors::Answer;
 use super::core::notify::Events;
-use super::core::spec::{Combine, Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Combine, Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::help;
-use crate::model::{Draft, View};
 
 const SINCE: &str = "8.0.0";
 const BY_VALUES: &str = "O(N), N the number of values that are visited, returned or changed";
@@ -31,7 +28,6 @@ pub static TABLE: &[Spec] = &[
         updates::arrappend,
     )
     .doc("Appends values to JSON arrays.", SINCE, BY_VALUES)
-    .arity(-4)
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.arrappend")),
     read(
@@ -39,31 +35,29 @@ pub static TABLE: &[Spec] = &[
         "key path value [start [stop]]",
         queries::arrindex,
     )
-    .doc("Finds a value in JSON arrays.", SINCE, BY_VALUES)
-    .arity(-4),
+    .doc("Finds a value in JSON arrays.", SINCE, BY_VALUES),
     write(
         "JSON.ARRINSERT",
         "key path index value [value ...]",
         updates::arrinsert,
     )
     .doc("Inserts values into JSON arrays.", SINCE, BY_VALUES)
-    .arity(-5)
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.arrinsert")),
-    read("JSON.ARRLEN", "key [path]", queries::arrlen)
-        .doc("Returns the lengths of JSON arrays.", SINCE, BY_VALUES)
-        .arity(-2),
+    read("JSON.ARRLEN", "key [path]", queries::arrlen).doc(
+        "Returns the lengths of JSON arrays.",
+        SINCE,
+        BY_VALUES,
+    ),
     write("JSON.ARRPOP", "key [path [index]]", updates::arrpop)
         .doc(
             "Removes and returns an element of JSON arrays.",
             SINCE,
             BY_VALUES,
         )
-        .arity(-2)
         .events(Events::Edits("json.arrpop")),
     write("JSON.ARRTRIM", "key path start stop", updates::arrtrim)
         .doc("Keeps only a range of JSON arrays.", SINCE, BY_VALUES)
-        .arity(5)
         .events(Events::Edits("json.arrtrim")),
     write("JSON.CLEAR", "key [path]", assignments::clear)
         .doc(
@@ -71,7 +65,6 @@ pub static TABLE: &[Spec] = &[
             SINCE,
             BY_VALUES,
         )
-        .arity(-2)
         .events(Events::Edits("json.clear")),
     Spec::new("JSON.DEBUG", "", Group::Json, Handler::Container)
         .doc(
@@ -79,30 +72,25 @@ pub static TABLE: &[Spec] = &[
             SINCE,
             "Depends on subcommand.",
         )
-        .arity(-2)
         .children(DEBUG),
     write("JSON.DEL", "key [path]", assignments::del)
         .doc("Deletes JSON values.", SINCE, BY_VALUES)
-        .arity(-2)
         .events(Events::Edits("json.del")),
     write("JSON.FORGET", "key [path]", assignments::del)
         .doc("Another name of JSON.DEL.", SINCE, BY_VALUES)
-        .arity(-2)
         .events(Events::Edits("json.del")),
     read(
         "JSON.GET",
         "key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]",
         queries::get,
     )
-    .doc("Returns JSON values as text.", SINCE, BY_VALUES)
-    .arity(-2),
+    .doc("Returns JSON values as text.", SINCE, BY_VALUES),
     write(
         "JSON.MERGE",
         "key path value [FORMAT format]",
         assignments::merge,
     )
     .doc("Applies a merge patch to JSON values.", SINCE, BY_VALUES)
-    .arity(-4)
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.merge")),
     read("JSON.MGET", "key [key ...] path", queries::mget)
@@ -111,19 +99,13 @@ pub static TABLE: &[Spec] = &[
             SINCE,
             BY_VALUES,
         )
-        .arity(-3)
-        .keys(Keys::Range {
-            first: 1,
-            last: -2,
-            step: 1,
-        }),
+        .keys(Keys::between(1, -2)),
     write(
         "JSON.MSET",
         "key path value [key path value ...]",
         assignments::mset,
     )
     .doc("Sets values in several JSON documents.", SINCE, BY_VALUES)
-    .arity(-4)
     .flags(Flags::DENYOOM)
     .keys(Keys::Range {
         first: 1,
@@ -134,53 +116,53 @@ pub static TABLE: &[Spec] = &[
     .events(Events::Edits("json.mset")),
     write("JSON.NUMINCRBY", "key path value", updates::numincrby)
         .doc("Adds to JSON numbers.", SINCE, BY_VALUES)
-        .arity(4)
         .events(Events::Edits("json.numincrby")),
     write("JSON.NUMMULTBY", "key path value", updates::nummultby)
         .doc("Multiplies JSON numbers.", SINCE, BY_VALUES)
-        .arity(4)
         .events(Events::Edits("json.nummultby")),
     write("JSON.NUMPOWBY", "key path value", updates::numpowby)
         .doc("Raises JSON numbers to a power.", SINCE, BY_VALUES)
-        .arity(4)
         .events(Events::Edits("json.numpowby")),
-    read("JSON.OBJKEYS", "key [path]", queries::objkeys)
-        .doc(
-            "Returns the member names of JSON objects.",
-            SINCE,
-            BY_VALUES,
-        )
-        .arity(-2),
-    read("JSON.OBJLEN", "key [path]", queries::objlen)
-        .doc("Counts the members of JSON objects.", SINCE, BY_VALUES)
-        .arity(-2),
-    read("JSON.RESP", "key [path]", queries::resp)
-        .doc("Returns JSON values as nested replies.", SINCE, BY_VALUES)
-        .arity(-2),
+    read("JSON.OBJKEYS", "key [path]", queries::objkeys).doc(
+        "Returns the member names of JSON objects.",
+        SINCE,
+        BY_VALUES,
+    ),
+    read("JSON.OBJLEN", "key [path]", queries::objlen).doc(
+        "Counts the members of JSON objects.",
+        SINCE,
+        BY_VALUES,
+    ),
+    read("JSON.RESP", "key [path]", queries::resp).doc(
+        "Returns JSON values as nested replies.",
+        SINCE,
+        BY_VALUES,
+    ),
     write(
         "JSON.SET",
         "key path value [NX | XX] [FPHA <BF16 | FP16 | FP32 | FP64>]",
         assignments::set,
     )
     .doc("Sets a JSON document, or values in it.", SINCE, BY_VALUES)
-    .arity(-4)
     .flags(Flags::DENYOOM)
     .events(Events::Edits("json.set")),
     write("JSON.STRAPPEND", "key [path] value", updates::strappend)
         .doc("Appends to JSON strings.", SINCE, BY_VALUES)
-        .arity(-3)
         .flags(Flags::DENYOOM)
         .events(Events::Edits("json.strappend")),
-    read("JSON.STRLEN", "key [path]", queries::strlen)
-        .doc("Returns the lengths of JSON strings.", SINCE, BY_VALUES)
-        .arity(-2),
+    read("JSON.STRLEN", "key [path]", queries::strlen).doc(
+        "Returns the lengths of JSON strings.",
+        SINCE,
+        BY_VALUES,
+    ),
     write("JSON.TOGGLE", "key path", updates::toggle)
         .doc("Negates JSON booleans.", SINCE, BY_VALUES)
-        .arity(3)
         .events(Events::Edits("json.toggle")),
-    read("JSON.TYPE", "key [path]", queries::type_of)
-        .doc("Returns the types of JSON values.", SINCE, BY_VALUES)
-        .arity(-2),
+    read("JSON.TYPE", "key [path]", queries::type_of).doc(
+        "Returns the types of JSON values.",
+        SINCE,
+        BY_VALUES,
+    ),
 ];
 
 static DEBUG: &[Spec] = &[
@@ -192,27 +174,14 @@ static DEBUG: &[Spec] = &[
             SINCE,
             BY_VALUES,
         )
-        .arity(-3)
-        .keys(Keys::Range {
-            first: 2,
-            last: 2,
-            step: 1,
-        }),
+        .keys(Keys::at(2)),
 ];
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Json, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Json, Handler::Write(run))
         .keys(Keys::FIRST)
         .access(&[&["RW", "access", "update"]])

@@ -1,10 +1,6 @@
 //! Commands that wait for an element: what they do when there is one, and how they wait when there is none.
 
-use bytes::Bytes;
-
-use super::push_pop::{
-    Counted, counted_keys, counted_keys_at, ends_moved, move_element, pop_first,
-};
+use super::push_pop::{Counted, counted_keys_at, ends_moved, move_element, pop_first};
 use super::{End, MOVES, PER_RETURNED, TAKES, TWO, write};
 use crate::base::kind::Kind;
 use crate::commands::core::across::KeyByKey;
@@ -12,7 +8,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::Answer;
 use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Flags, KeySearch, Keys, Spec};
-use crate::commands::core::waiting::{BlockTimeout, Waits, with_arguments};
+use crate::commands::core::waiting::{BlockTimeout, Waits, counted_alone, last_as_seconds};
 use crate::model::Draft;
 use crate::resp::{Arguments, Reply};
 
@@ -24,7 +20,6 @@ pub(super) const BLPOP: Spec = write("BLPOP", "key [key ...] timeout", blpop)
         "2.0.0",
         PER_KEY,
     )
-    .arity(-3)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
@@ -38,7 +33,6 @@ pub(super) const BRPOP: Spec = write("BRPOP", "key [key ...] timeout", brpop)
         "2.0.0",
         PER_KEY,
     )
-    .arity(-3)
     .flags(WAITS)
     .keys(ALL_BUT_TIMEOUT)
     .access(TAKES)
@@ -56,31 +50,13 @@ pub(super) const BLMPOP: Spec = write(
     "7.0.0",
     PER_RETURNED,
 )
-.arity(-5)
-.flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
+.flags(Flags::BLOCKING)
 .keys(Keys::Found(
-    counted_keys_after_timeout,
+    |args| counted_keys_at(args, 2),
     &[KeySearch::Counted(2, 1)],
 ))
 .access(TAKES)
-.waits(&Waits {
-    timeout: |call| {
-        Counted::parse(call, 2)?;
-        BlockTimeout::seconds(call.arg(1)).map(Some)
-    },
-    keys: |call| counted_keys_after_timeout(call.args),
-    kind: Some(Kind::List),
-    question: None,
-    retry_after: |_| None,
-    alone: |call, at| {
-        let keys = counted_keys_after_timeout(call.args).len();
-        with_arguments(
-            call,
-            2..3 + keys,
-            [Bytes::from_static(b"1"), call.arg(at).clone()],
-        )
-    },
-})
+.waits(FOR_COUNTED)
 .events(Events::Computed(super::mpop_events))
 .key_by_key(KeyByKey::FirstOf);
 
@@ -94,7 +70,6 @@ pub(super) const BLMOVE: Spec = write(
     "6.2.0",
     "O(1)",
 )
-.arity(6)
 .flags(WAITS.and(Flags::DENYOOM))
 .keys(TWO)
 .access(MOVES)
@@ -108,7 +83,6 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
         "2.2.0",
         "O(1)",
     )
-    .arity(4)
     .flags(WAITS.and(Flags::DENYOOM))
     .keys(TWO)
     .access(MOVES)
@@ -118,37 +92,26 @@ pub(super) const BRPOPLPUSH: Spec = write("BRPOPLPUSH", "source destination time
     .key_by_key(KeyByKey::MoveElement);
 
 const PER_KEY: &str = "O(N), N the number of keys";
-const ALL_BUT_TIMEOUT: Keys = Keys::Range {
-    first: 1,
-    last: -2,
-    step: 1,
-};
+const ALL_BUT_TIMEOUT: Keys = Keys::between(1, -2);
 
 /// Blocks on all keys; the timeout is the last argument.
-const FOR_ANY: &Waits = &Waits {
-    timeout: last_as_seconds,
-    keys: |call| (1..call.args.len() - 1).collect(),
-    kind: Some(Kind::List),
-    question: None,
-    retry_after: |_| None,
-    alone: |call, at| with_arguments(call, 1..call.args.len() - 1, [call.arg(at).clone()]),
+const FOR_ANY: &Waits = &Waits::for_any(Kind::List);
+
+/// Blocks on the keys of `timeout numkeys key [key ...]`.
+const FOR_COUNTED: &Waits = &Waits {
+    timeout: |call| {
+        Counted::parse(call, 2)?;
+        BlockTimeout::seconds(call.arg(1)).map(Some)
+    },
+    alone: |call, at| counted_alone(call, 2, at),
+    ..*FOR_ANY
 };
 
 /// Never blocks. Declared so that `LMPOP` tries its keys in order, as the blocking commands do.
 pub(super) const NEVER: &Waits = &Waits {
     timeout: |call| Counted::parse(call, 1).map(|_| None),
-    keys: |call| counted_keys(call.args),
-    kind: Some(Kind::List),
-    question: None,
-    retry_after: |_| None,
-    alone: |call, at| {
-        let keys = counted_keys(call.args).len();
-        with_arguments(
-            call,
-            1..2 + keys,
-            [Bytes::from_static(b"1"), call.arg(at).clone()],
-        )
-    },
+    alone: |call, at| counted_alone(call, 1, at),
+    ..*FOR_ANY
 };
 
 /// Blocks on the source key; the timeout is the last argument.
@@ -158,20 +121,9 @@ const FOR_SOURCE: &Waits = &Waits {
         last_as_seconds(call)
     },
     keys: |_| vec![1],
-    kind: Some(Kind::List),
-    question: None,
-    retry_after: |_| None,
     alone: |call, _| -> Arguments { call.args.iter().cloned().collect() },
+    ..*FOR_ANY
 };
-
-fn last_as_seconds(call: &Call) -> Result<Option<BlockTimeout>, crate::commands::CommandError> {
-    BlockTimeout::seconds(call.arg(call.args.len() - 1)).map(Some)
-}
-
-/// The keys of `timeout numkeys key [key ...] …`.
-pub fn counted_keys_after_timeout(args: &[Bytes]) -> Vec<usize> {
-    counted_keys_at(args, 2)
-}
 
 fn blpop(call: &Call, draft: &mut Draft) -> Answer {
     pop_any(call, draft, End::Left)

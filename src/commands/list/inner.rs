@@ -10,19 +10,17 @@ use super::walk::{from_end, slice, walk};
 use crate::base::kind::Kind;
 use crate::causality::Position;
 use crate::causality::expiry::Deadline;
-use crate::commands::core::call::{Call, int};
+use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, scrolled, within_signs};
 use crate::commands::string::kept;
-use crate::model::look::HeldKind;
-use crate::model::{Draft, Element, Fault, Look, Ttl, View};
+use crate::model::read_keys::HeldKind;
+use crate::model::{Draft, Element, Fault, ReadKeys, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::List)?;
-    Ok(Reply::Int(held.map_or(0, |held| {
-        i64::try_from(held.count).unwrap_or(i64::MAX)
-    })))
+    Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
 /// First and number of the elements from `start` to `stop`, both included and from the end if negative; as many as there
@@ -66,7 +64,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
 
 /// The element at an index, from the end if that is negative.
 pub fn at_index(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     index: i64,
@@ -85,7 +83,7 @@ pub fn at_index(
     } else {
         skipped
     };
-    Ok(slice(look, key, held, first, 1)?.pop())
+    Ok(slice(reader, key, held, first, 1)?.pop())
 }
 
 pub(super) fn lindex(call: &Call, view: &mut View) -> Answer {
@@ -116,15 +114,15 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
 /// Looks for one element after the other that equals `wanted`, from an end on. `found` is told of each and its distance
 /// from there.
 fn seek(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     (key, held): (&[u8], HeldKind),
     from: End,
     wanted: &[u8],
     most: u64,
     mut found: impl FnMut(Element, u64) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    let (now, mut distance) = (look.now(), 0);
-    walk(look, key, held, from, |element| {
+    let (now, mut distance) = (reader.now(), 0);
+    walk(reader, key, held, from, |element| {
         if distance >= most {
             return ControlFlow::Break(());
         }
@@ -160,9 +158,7 @@ pub(super) fn linsert(call: &Call, draft: &mut Draft) -> Answer {
         kept(call.arg(4)),
         Ttl::Set(Deadline::Never),
     )?;
-    Ok(Reply::Int(
-        i64::try_from(held.count.saturating_add(1)).unwrap_or(i64::MAX),
-    ))
+    Ok(int_reply(held.count.saturating_add(1)))
 }
 
 /// Between which two elements the place before or behind a pivot lies.
@@ -222,7 +218,7 @@ pub(super) fn lrem(call: &Call, draft: &mut Draft) -> Answer {
         }
     })?;
     remove(draft, key, held, &found)?;
-    Ok(Reply::Int(i64::try_from(found.len()).unwrap_or(i64::MAX)))
+    Ok(int_reply(found.len()))
 }
 
 pub(super) fn ltrim(call: &Call, draft: &mut Draft) -> Answer {
@@ -325,7 +321,7 @@ pub(super) fn lpos(call: &Call, view: &mut View) -> Answer {
                 } else {
                     held.count.saturating_sub(distance + 1)
                 };
-                indexes.push(Reply::Int(i64::try_from(index).unwrap_or(i64::MAX)));
+                indexes.push(int_reply(index));
                 if indexes.len() as u64 == most {
                     ControlFlow::Break(())
                 } else {

@@ -18,13 +18,12 @@ use smallvec::smallvec;
 
 use super::core::across::KeyByKey;
 use super::core::call::Call;
-use super::core::errors::{Answer, CommandError, SYNTAX};
+use super::core::errors::{CommandError, SYNTAX};
 use super::core::notify::{EventNames, Events, growth};
-use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use crate::base::kind::Kind;
-use crate::model::{Became, Draft, View};
+use crate::model::Became;
 
-pub use blocking::counted_keys_after_timeout;
 pub use inner::{at_index, replace};
 pub use push_pop::{End, ends_moved, pop_first, push};
 pub use walk::{slice, walk};
@@ -37,7 +36,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_ELEMENT,
         )
-        .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("lpush")),
@@ -47,7 +45,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_ELEMENT,
         )
-        .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("rpush")),
@@ -57,7 +54,6 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             PER_ELEMENT,
         )
-        .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("lpush")),
@@ -67,7 +63,6 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             PER_ELEMENT,
         )
-        .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(INSERTS)
         .events(Events::Edits("rpush")),
@@ -77,7 +72,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_RETURNED,
         )
-        .arity(-2)
         .flags(Flags::FAST)
         .access(TAKES)
         .events(Events::Edits("lpop")),
@@ -87,7 +81,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             PER_RETURNED,
         )
-        .arity(-2)
         .flags(Flags::FAST)
         .access(TAKES)
         .events(Events::Edits("rpop")),
@@ -101,8 +94,6 @@ pub const TABLE: &[Spec] = &[
         "7.0.0",
         PER_RETURNED,
     )
-    .arity(-4)
-    .flags(Flags::MOVABLEKEYS)
     .keys(Keys::Found(
         push_pop::counted_keys,
         &[KeySearch::Counted(1, 1)],
@@ -121,7 +112,6 @@ pub const TABLE: &[Spec] = &[
         "6.2.0",
         "O(1)",
     )
-    .arity(5)
     .flags(Flags::DENYOOM)
     .keys(TWO)
     .access(MOVES)
@@ -133,7 +123,6 @@ pub const TABLE: &[Spec] = &[
             "1.2.0",
             "O(1)",
         )
-        .arity(3)
         .flags(Flags::DENYOOM)
         .keys(TWO)
         .access(MOVES)
@@ -142,23 +131,18 @@ pub const TABLE: &[Spec] = &[
         .key_by_key(KeyByKey::MoveElement),
     read("LLEN", "key", inner::llen)
         .doc("Returns the number of elements of a list.", "1.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
-    read("LRANGE", "key start stop", inner::lrange)
-        .doc(
-            "Returns elements of a list from one index to another.",
-            "1.0.0",
-            TO_INDEX,
-        )
-        .arity(4),
-    read("LINDEX", "key index", inner::lindex)
-        .doc(
-            "Returns the element of a list at an index.",
-            "1.0.0",
-            TO_INDEX,
-        )
-        .arity(3),
+    read("LRANGE", "key start stop", inner::lrange).doc(
+        "Returns elements of a list from one index to another.",
+        "1.0.0",
+        TO_INDEX,
+    ),
+    read("LINDEX", "key index", inner::lindex).doc(
+        "Returns the element of a list at an index.",
+        "1.0.0",
+        TO_INDEX,
+    ),
     read(
         "LPOS",
         "key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
@@ -168,15 +152,13 @@ pub const TABLE: &[Spec] = &[
         "Returns at which index a list has an element.",
         "6.0.6",
         "O(N), N the number of elements looked at",
-    )
-    .arity(-3),
+    ),
     write("LSET", "key index element", inner::lset)
         .doc(
             "Writes the element of a list at an index.",
             "1.0.0",
             TO_INDEX,
         )
-        .arity(4)
         .flags(Flags::DENYOOM)
         .access(&[&["RW", "update"]])
         .events(Events::Edits("lset")),
@@ -190,7 +172,6 @@ pub const TABLE: &[Spec] = &[
         "2.2.0",
         "O(N), N the number of elements before the pivot",
     )
-    .arity(5)
     .flags(Flags::DENYOOM)
     .access(INSERTS)
     .events(Events::Edits("linsert")),
@@ -200,7 +181,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of elements looked at",
         )
-        .arity(4)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("lrem")),
     write("LTRIM", "key start stop", inner::ltrim)
@@ -209,7 +189,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number removed",
         )
-        .arity(4)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("ltrim")),
     blocking::BLPOP,
@@ -222,28 +201,16 @@ pub const TABLE: &[Spec] = &[
 const PER_ELEMENT: &str = "O(1) for each element";
 const PER_RETURNED: &str = "O(N), N the number of elements returned";
 const TO_INDEX: &str = "O(M+N/18000), M elements returned, once the N there are are counted, which the first call does";
-const TWO: Keys = Keys::Range {
-    first: 1,
-    last: 2,
-    step: 1,
-};
+const TWO: Keys = Keys::between(1, 2);
 const INSERTS: &[&[&str]] = &[&["RW", "insert"]];
 const TAKES: &[&[&str]] = &[&["RW", "access", "delete"]];
 const MOVES: &[&[&str]] = &[&["RW", "access", "delete"], &["RW", "insert"]];
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::List, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::List, Handler::Write(run)).keys(Keys::FIRST)
 }
 

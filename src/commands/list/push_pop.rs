@@ -8,12 +8,13 @@ use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
 use crate::causality::Position;
 use crate::causality::expiry::Deadline;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
+use crate::commands::core::spec::Keys;
 use crate::commands::elements::positive;
 use crate::commands::string::kept;
-use crate::model::look::HeldKind;
-use crate::model::{Draft, Element, Fault, Look, Ttl};
+use crate::model::read_keys::HeldKind;
+use crate::model::{Draft, Element, Fault, ReadKeys, Ttl};
 use crate::resp::Reply;
 
 /// An end of a list.
@@ -148,7 +149,7 @@ fn push_all(call: &Call, draft: &mut Draft, end: End, only_there: bool) -> Answe
     let count = held
         .map_or(0, |held| held.count)
         .saturating_add(elements.len() as u64);
-    Ok(Reply::Int(i64::try_from(count).unwrap_or(i64::MAX)))
+    Ok(int_reply(count))
 }
 
 pub(super) fn lpop(call: &Call, draft: &mut Draft) -> Answer {
@@ -187,12 +188,7 @@ pub(super) fn counted_keys(args: &[Bytes]) -> Vec<usize> {
 
 /// The keys behind their number at `at`.
 pub(super) fn counted_keys_at(args: &[Bytes], at: usize) -> Vec<usize> {
-    let count = args
-        .get(at)
-        .and_then(|arg| parse_i64(arg))
-        .and_then(|count| usize::try_from(count).ok());
-    let first = at + 1;
-    (first..args.len().min(count.unwrap_or(0).saturating_add(first))).collect()
+    Keys::Counted { at, beside: false }.positions(args)
 }
 
 pub(super) fn lmpop(call: &Call, draft: &mut Draft) -> Answer {

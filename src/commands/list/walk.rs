@@ -5,25 +5,25 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
-use crate::model::look::{HeldKind, PAGE, Span};
-use crate::model::{Element, Fault, Look};
+use crate::model::read_keys::{HeldKind, PAGE, Span};
+use crate::model::{Element, Fault, ReadKeys};
 
 /// Elements of the first page: a command that looks at an end wants few of them.
 const FIRST_PAGE: usize = 8;
 
 /// Calls `each` with every element of what was opened, from an end on, until it has seen enough.
 pub fn walk(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     from: End,
     each: impl FnMut(Element) -> ControlFlow<()>,
 ) -> Result<(), Fault> {
-    walk_in_pages(look, key, held, from, FIRST_PAGE, each)
+    walk_in_pages(reader, key, held, from, FIRST_PAGE, each)
 }
 
 fn walk_in_pages(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     from: End,
@@ -34,24 +34,10 @@ fn walk_in_pages(
     loop {
         let place = at.as_deref();
         let (elements, next) = match from {
-            End::Left => look.page(
-                key,
-                held,
-                Span {
-                    from: place.unwrap_or_default(),
-                    to: None,
-                },
-                limit,
-            )?,
-            End::Right => look.page_back(
-                key,
-                held,
-                Span {
-                    from: b"",
-                    to: place,
-                },
-                limit,
-            )?,
+            End::Left => {
+                reader.page(key, held, Span::new(place.unwrap_or_default(), None), limit)?
+            }
+            End::Right => reader.page_back(key, held, Span::new(b"", place), limit)?,
         };
         if elements.into_iter().try_for_each(&mut each).is_break() || next.is_none() {
             return Ok(());
@@ -62,7 +48,7 @@ fn walk_in_pages(
 
 /// Up to `len` elements of what was opened, in the order from an end.
 pub fn from_end(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     end: End,
@@ -73,13 +59,13 @@ pub fn from_end(
         return Ok(taken);
     }
     if len == 1
-        && let Some(element) = look.outermost(key, held, end == End::Right)?
+        && let Some(element) = reader.outermost(key, held, end == End::Right)?
     {
         taken.push(element);
         return Ok(taken);
     }
     walk_in_pages(
-        look,
+        reader,
         key,
         held,
         end,
@@ -98,7 +84,7 @@ pub fn from_end(
 
 /// `len` elements of what was opened from index `first` on.
 pub fn slice(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     first: u64,
@@ -107,21 +93,13 @@ pub fn slice(
     let mut taken = Vec::new();
     let mut from = match first {
         0 => Some(Bytes::new()),
-        _ => look.at_rank(key, held, held.kind.tag(), first)?,
+        _ => reader.at_rank(key, held, held.kind.tag(), first)?,
     };
     while let Some(place) = from
         && let left @ 1.. = len.saturating_sub(taken.len() as u64)
     {
         let limit = usize::try_from(left).unwrap_or(PAGE).min(PAGE);
-        let (page, next) = look.page(
-            key,
-            held,
-            Span {
-                from: &place,
-                to: None,
-            },
-            limit,
-        )?;
+        let (page, next) = reader.page(key, held, Span::new(&place, None), limit)?;
         taken.extend(page);
         from = next;
     }

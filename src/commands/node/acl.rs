@@ -5,7 +5,7 @@ use crate::commands::core::errors::{Answer, misused};
 use crate::commands::core::handling::{Mark, Secrets};
 use crate::commands::core::host::{AclCommand, Host};
 use crate::commands::core::session::{DEFAULT_USER, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
@@ -14,7 +14,6 @@ pub static TABLE: &[Spec] = &[
     sub("CAT", "[category]", |call, session, host| {
         host.acl(AclCommand::Cat, call, session)
     })
-    .arity(-2)
     .doc(
         "Lists categories, or the commands of one.",
         "6.0.0",
@@ -25,7 +24,6 @@ pub static TABLE: &[Spec] = &[
         "username [username ...]",
         |call, session, host| host.acl(AclCommand::DelUser, call, session),
     )
-    .arity(-3)
     .flags(Flags::ADMIN)
     .mark(Mark::ChangesUsers)
     .doc(
@@ -39,10 +37,9 @@ pub static TABLE: &[Spec] = &[
         "username command [arg [arg ...]]",
         |call, session, host| host.acl(AclCommand::DryRun, call, session),
     )
-    .arity(-4)
     .flags(Flags::ADMIN)
     .doc("Says whether a user may run a command.", "7.0.0", "O(1)."),
-    sub("GENPASS", "[bits]", gen_pass).arity(-2).doc(
+    sub("GENPASS", "[bits]", gen_pass).doc(
         "Makes a password that nobody can guess.",
         "6.0.0",
         "O(1)",
@@ -50,7 +47,6 @@ pub static TABLE: &[Spec] = &[
     sub("GETUSER", "username", |call, session, host| {
         host.acl(AclCommand::GetUser, call, session)
     })
-    .arity(3)
     .flags(Flags::ADMIN)
     .doc(
         "Describes a user.",
@@ -74,7 +70,6 @@ pub static TABLE: &[Spec] = &[
     sub("LOG", "[count | RESET]", |call, session, host| {
         host.acl(AclCommand::Log, call, session)
     })
-    .arity(-2)
     .flags(Flags::ADMIN)
     .doc(
         "Returns what this node has refused users lately.",
@@ -94,7 +89,6 @@ pub static TABLE: &[Spec] = &[
         "username [rule [rule ...]]",
         |call, session, host| host.acl(AclCommand::SetUser, call, session),
     )
-    .arity(-3)
     .flags(Flags::ADMIN)
     .mark(Mark::ChangesUsers)
     .doc(
@@ -115,11 +109,7 @@ const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_su
 
 const PER_USER: &str = "O(N). Where N is the number of configured users.";
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     new(name, syntax, Handler::Node(run))
 }
 
@@ -127,7 +117,6 @@ const fn new(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("ACL")
         .secrets(Secrets::From(2))
-        .arity(2)
         .flags(Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE))
 }
 

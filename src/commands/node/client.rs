@@ -14,7 +14,7 @@ use crate::resp::{Protocol, Reply};
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("CACHING", "<YES | NO>", Handler::Session(client_tracking::caching)).arity(3).mark(Mark::ChangesTracking).doc(
+    sub("CACHING", "<YES | NO>", Handler::Session(client_tracking::caching)).mark(Mark::ChangesTracking).doc(
         "Says whether the next command's keys are tracked.",
         "6.0.0",
         "O(1)",
@@ -30,7 +30,7 @@ pub static TABLE: &[Spec] = &[
     sub("INFO", "", Handler::Node(client_list::info))
         .doc("Describes this connection.", "6.2.0", "O(1)")
         .tips(&["nondeterministic_output"]),
-    sub("KILL", client_kill::SYNTAX_TEXT, Handler::Session(client_kill::kill)).arity(-3).flags(Flags::ADMIN).doc(
+    sub("KILL", client_kill::SYNTAX_TEXT, Handler::Session(client_kill::kill)).flags(Flags::ADMIN).doc(
         "Ends connections to this node.",
         "2.4.0",
         "O(N) where N is the number of client connections",
@@ -40,42 +40,39 @@ pub static TABLE: &[Spec] = &[
         "[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]]",
         Handler::Node(client_list::list),
     )
-    .arity(-2)
     .flags(Flags::ADMIN)
     .doc("Describes the connections to this node.", "2.4.0", "O(N) where N is the number of client connections")
     .tips(&["nondeterministic_output"]),
-    sub("MAINT_NOTIFICATIONS", NOTICES_SYNTAX, Handler::Session(maint_notifications)).arity(-3).doc(
+    sub("MAINT_NOTIFICATIONS", NOTICES_SYNTAX, Handler::Session(maint_notifications)).doc(
         "Has the connection told where to go on before this node ends.",
         "8.4.0",
         "O(1)",
     ),
-    sub("NO-EVICT", "<ON | OFF>", Handler::Session(no_evict)).arity(3).flags(Flags::ADMIN).doc(
+    sub("NO-EVICT", "<ON | OFF>", Handler::Session(no_evict)).flags(Flags::ADMIN).doc(
         "Notes that the connection is not to be closed when memory is short.",
         "7.0.0",
         "O(1)",
     ),
-    sub("NO-TOUCH", "<ON | OFF>", Handler::Session(no_touch)).arity(3).doc(
+    sub("NO-TOUCH", "<ON | OFF>", Handler::Session(no_touch)).doc(
         "Notes that the connection's reads are not to count as use of a key.",
         "7.2.0",
         "O(1)",
     ),
-    sub("PAUSE", "timeout [WRITE | ALL]", Handler::Node(pause)).arity(-3).flags(Flags::ADMIN).doc(
+    sub("PAUSE", "timeout [WRITE | ALL]", Handler::Node(pause)).flags(Flags::ADMIN).doc(
         "Makes commands on all nodes wait for some milliseconds.",
         "3.0.0",
         "O(1)",
     )
     .mark(Mark::Pauses),
-    sub("REPLY", "<ON | OFF | SKIP>", Handler::Session(reply)).arity(3).doc(
+    sub("REPLY", "<ON | OFF | SKIP>", Handler::Session(reply)).doc(
         "Chooses which commands are answered.",
         "3.2.0",
         "O(1)",
     ),
     sub("SETINFO", "<LIB-NAME libname | LIB-VER libver>", Handler::Session(set_info))
-        .arity(4)
         .doc("Notes name or version of the client library.", "7.2.0", "O(1)")
         .tips(ALL_NODES),
     sub("SETNAME", "connection-name", Handler::Session(set_name))
-        .arity(3)
         .doc("Names the connection.", "2.6.9", "O(1)")
         .tips(ALL_NODES),
     sub(
@@ -84,7 +81,6 @@ pub static TABLE: &[Spec] = &[
         Handler::Session(client_tracking::tracking),
     )
     .mark(Mark::ChangesTracking)
-    .arity(-3)
     .doc(
         "Turns server-assisted caching on or off.",
         "6.0.0",
@@ -95,7 +91,7 @@ pub static TABLE: &[Spec] = &[
         "6.2.0",
         "O(1)",
     ),
-    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).arity(-3).flags(Flags::ADMIN).doc(
+    sub("UNBLOCK", "client-id [TIMEOUT | ERROR]", Handler::Node(unblock)).flags(Flags::ADMIN).doc(
         "Wakes a connection that waits in a command.",
         "5.0.0",
         "O(log N) where N is the number of client connections",
@@ -115,7 +111,6 @@ const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_su
 const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Connection, run)
         .of("CLIENT")
-        .arity(2)
         .flags(Flags::NOSCRIPT.and(Flags::LOADING).and(Flags::STALE))
 }
 

@@ -15,7 +15,7 @@ use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{ClusterFacts, ClusterNode};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{ClusterCall, ClusterFn, Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 use crate::ring::slot::{SLOTS, Slot};
@@ -28,7 +28,6 @@ pub static TABLE: &[Spec] = &[
         "O(1)",
     ),
     Spec::new("CLUSTER", "", Group::Cluster, Handler::Container)
-        .arity(-2)
         .doc("A container for commands about Redis Cluster.", "3.0.0", "Depends on subcommand.")
         .children(SUBCOMMANDS),
     accepted("READONLY", "").flags(MODE).categories(CONNECTION).doc(
@@ -44,12 +43,12 @@ pub static TABLE: &[Spec] = &[
 ];
 
 static SUBCOMMANDS: &[Spec] = &[
-    sub("ADDSLOTS", "slot [slot ...]", manage).arity(-3).flags(CHANGES).doc(
+    sub("ADDSLOTS", "slot [slot ...]", manage).flags(CHANGES).doc(
         "Gives slots to the node; refused: this cluster does so by itself.",
         "3.0.0",
         "O(N) where N is the total number of hash slot arguments",
     ),
-    sub("ADDSLOTSRANGE", "start-slot end-slot [start-slot end-slot ...]", manage).arity(-4).flags(CHANGES).doc(
+    sub("ADDSLOTSRANGE", "start-slot end-slot [start-slot end-slot ...]", manage).flags(CHANGES).doc(
         "Gives runs of slots to the node; refused: this cluster does so by itself.",
         "7.0.0",
         "O(N) where N is the total number of the slots between the start slot and end slot arguments.",
@@ -59,7 +58,6 @@ static SUBCOMMANDS: &[Spec] = &[
         .doc("Advances the epoch; refused: this cluster does so by itself.", "3.0.0", "O(1)")
         .tips(VARIES),
     sub("COUNT-FAILURE-REPORTS", "node-id", failure_reports)
-        .arity(3)
         .flags(Flags::ADMIN)
         .doc(
             "Counts reports that a node is away; on the cluster face only.",
@@ -67,22 +65,22 @@ static SUBCOMMANDS: &[Spec] = &[
             "O(N) where N is the number of failure reports",
         )
         .tips(VARIES),
-    swept("COUNTKEYSINSLOT", "slot", count_keys).arity(3).doc(
+    swept("COUNTKEYSINSLOT", "slot", count_keys).doc(
         "Counts the keys of a slot; on the cluster face only.",
         "3.0.0",
         "O(1)",
     ),
-    sub("DELSLOTS", "slot [slot ...]", manage).arity(-3).flags(CHANGES).doc(
+    sub("DELSLOTS", "slot [slot ...]", manage).flags(CHANGES).doc(
         "Takes slots from the node; refused: this cluster does so by itself.",
         "3.0.0",
         "O(N) where N is the total number of hash slot arguments",
     ),
-    sub("DELSLOTSRANGE", "start-slot end-slot [start-slot end-slot ...]", manage).arity(-4).flags(CHANGES).doc(
+    sub("DELSLOTSRANGE", "start-slot end-slot [start-slot end-slot ...]", manage).flags(CHANGES).doc(
         "Takes runs of slots from the node; refused: this cluster does so by itself.",
         "7.0.0",
         "O(N) where N is the total number of the slots between the start slot and end slot arguments.",
     ),
-    sub("FAILOVER", "[FORCE | TAKEOVER]", manage).arity(-2).flags(CHANGES).doc(
+    sub("FAILOVER", "[FORCE | TAKEOVER]", manage).flags(CHANGES).doc(
         "Makes a replica a master; refused: this cluster does so by itself.",
         "3.0.0",
         "O(1)",
@@ -92,13 +90,12 @@ static SUBCOMMANDS: &[Spec] = &[
         "3.0.0",
         "O(1)",
     ),
-    sub("FORGET", "node-id", manage).arity(3).flags(CHANGES).doc(
+    sub("FORGET", "node-id", manage).flags(CHANGES).doc(
         "Removes a node; refused: this cluster does so by itself.",
         "3.0.0",
         "O(1)",
     ),
     swept("GETKEYSINSLOT", "slot count", get_keys)
-        .arity(4)
         .doc("Lists keys of a slot; on the cluster face only.", "3.0.0", "O(N) where N is the number of requested keys")
         .tips(VARIES),
     sub("HELP", "", help).flags(Flags::LOADING).doc(
@@ -107,7 +104,7 @@ static SUBCOMMANDS: &[Spec] = &[
         "O(1)",
     ),
     sub("INFO", "", info).doc("Describes the cluster; on the cluster face only.", "3.0.0", "O(1)").tips(VARIES),
-    sub("KEYSLOT", "key", key_slot).arity(3).doc(
+    sub("KEYSLOT", "key", key_slot).doc(
         "Returns the slot of a key.",
         "3.0.0",
         "O(N) where N is the number of bytes in the key",
@@ -119,7 +116,7 @@ static SUBCOMMANDS: &[Spec] = &[
             "O(N) where N is the total number of Cluster nodes",
         )
         .tips(VARIES),
-    sub("MEET", "ip port [cluster-bus-port]", manage).arity(-4).flags(CHANGES).doc(
+    sub("MEET", "ip port [cluster-bus-port]", manage).flags(CHANGES).doc(
         "Adds a node; refused: this cluster does so by itself.",
         "3.0.0",
         "O(1)",
@@ -128,11 +125,10 @@ static SUBCOMMANDS: &[Spec] = &[
     sub("MYSHARDID", "", my_id)
         .doc("Returns the id of the node's shard; on the cluster face only.", "7.2.0", "O(1)")
         .tips(VARIES),
-    told("NODES", nodes)
+    topology("NODES", nodes)
         .doc("Lists the nodes; on the cluster face only.", "3.0.0", "O(N) where N is the total number of Cluster nodes")
         .tips(VARIES),
     sub("REPLICAS", "node-id", replicas)
-        .arity(3)
         .flags(Flags::ADMIN)
         .doc(
             "Lists the replicas of a node; on the cluster face only.",
@@ -140,12 +136,12 @@ static SUBCOMMANDS: &[Spec] = &[
             "O(N) where N is the number of replicas.",
         )
         .tips(VARIES),
-    sub("REPLICATE", "node-id", manage).arity(3).flags(CHANGES).doc(
+    sub("REPLICATE", "node-id", manage).flags(CHANGES).doc(
         "Makes the node a replica; refused: this cluster does so by itself.",
         "3.0.0",
         "O(1)",
     ),
-    sub("RESET", "[HARD | SOFT]", manage).arity(-2).flags(Flags::ADMIN.and(Flags::NOSCRIPT)).doc(
+    sub("RESET", "[HARD | SOFT]", manage).flags(Flags::ADMIN.and(Flags::NOSCRIPT)).doc(
         "Makes the node forget the cluster; refused: this cluster does so by itself.",
         "3.0.0",
         "O(N) where N is the number of known nodes. The command may execute a FLUSHALL as a side effect.",
@@ -155,16 +151,15 @@ static SUBCOMMANDS: &[Spec] = &[
         "3.0.0",
         "O(1)",
     ),
-    sub("SET-CONFIG-EPOCH", "config-epoch", manage).arity(3).flags(CHANGES).doc(
+    sub("SET-CONFIG-EPOCH", "config-epoch", manage).flags(CHANGES).doc(
         "Sets the epoch of a new node; refused: this cluster does so by itself.",
         "3.0.0",
         "O(1)",
     ),
     sub("SETSLOT", "slot <IMPORTING node-id | MIGRATING node-id | NODE node-id | STABLE>", manage)
-        .arity(-4)
         .flags(CHANGES)
         .doc("Says where a slot is; refused: this cluster does so by itself.", "3.0.0", "O(1)"),
-    told("SHARDS", shards)
+    topology("SHARDS", shards)
         .flags(Flags::LOADING)
         .doc(
             "Lists shards with their slots and nodes; on the cluster face only.",
@@ -173,7 +168,6 @@ static SUBCOMMANDS: &[Spec] = &[
         )
         .tips(VARIES),
     sub("SLAVES", "node-id", replicas)
-        .arity(3)
         .flags(Flags::ADMIN)
         .doc(
             "The former name of CLUSTER REPLICAS; on the cluster face only.",
@@ -182,7 +176,7 @@ static SUBCOMMANDS: &[Spec] = &[
         )
         .tips(VARIES)
         .deprecated("5.0.0", "`CLUSTER REPLICAS`"),
-    told("SLOTS", slots)
+    topology("SLOTS", slots)
         .flags(Flags::LOADING)
         .doc(
             "Lists slots with their nodes; on the cluster face only.",
@@ -205,32 +199,21 @@ const fn accepted(name: &'static str, syntax: &'static str) -> Spec {
     Spec::new(name, syntax, Group::Cluster, Handler::Node(accept))
 }
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Cluster, Handler::Node(run))
         .of("CLUSTER")
-        .arity(2)
         .flags(Flags::STALE)
 }
 
-const fn told(name: &'static str, run: fn(&Call, &mut Session, &dyn Host) -> Answer) -> Spec {
+const fn topology(name: &'static str, run: fn(&Call, &mut Session, &dyn Host) -> Answer) -> Spec {
     Spec::new(name, "", Group::Cluster, Handler::Session(run))
         .of("CLUSTER")
-        .arity(2)
         .flags(Flags::STALE)
 }
 
-const fn swept(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
-) -> Spec {
+const fn swept(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
     Spec::new(name, syntax, Group::Cluster, Handler::Cluster(run))
         .of("CLUSTER")
-        .arity(2)
         .flags(Flags::STALE)
 }
 
@@ -332,7 +315,7 @@ fn failure_reports(call: &Call, session: &Session, host: &dyn Host) -> Answer {
 }
 
 /// The cluster, for a client that is told of its slots with this answer.
-fn tell(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandError> {
+fn report_topology(session: &mut Session, host: &dyn Host) -> Result<ClusterFacts, CommandError> {
     in_cluster_mode(session)?;
     let cluster = host.cluster();
     (session.slots_seen, session.slots_noticed_ms) = (Some(cluster.hash), None);
@@ -349,7 +332,7 @@ pub(super) fn host_of<'a>(node: &'a ClusterNode, session: &'a Session) -> &'a st
 }
 
 fn slots(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let cluster = tell(session, host)?;
+    let cluster = report_topology(session, host)?;
     let row = |(first, last, at): &(u16, u16, usize)| {
         let node = cluster.nodes.get(*at)?;
         Some(Reply::array([
@@ -368,7 +351,7 @@ fn slots(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 }
 
 fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let cluster = tell(session, host)?;
+    let cluster = report_topology(session, host)?;
     let shard = |(at, node): (usize, &ClusterNode)| {
         let own = cluster.slots.iter().filter(|(.., owner)| *owner == at);
         let slots = own
@@ -396,7 +379,7 @@ fn shards(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
 
 /// `CLUSTER NODES`: every node returns equal lines, except for the flag `myself`.
 fn nodes(_: &Call, session: &mut Session, host: &dyn Host) -> Answer {
-    let cluster = tell(session, host)?;
+    let cluster = report_topology(session, host)?;
     let mut lines = String::new();
     for (at, node) in cluster.nodes.iter().enumerate() {
         let ClusterNode {

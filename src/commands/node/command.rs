@@ -5,7 +5,7 @@ use crate::commands::core::errors::Answer;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::host::{CommandQuery, Host};
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 
 /// The subcommands.
@@ -19,7 +19,6 @@ pub static TABLE: &[Spec] = &[
         "[command-name [command-name ...]]",
         |call, _, host| host.describe_commands(CommandQuery::Docs, call),
     )
-    .arity(-2)
     .doc(
         "Documents commands.",
         "7.0.0",
@@ -29,7 +28,6 @@ pub static TABLE: &[Spec] = &[
     sub("GETKEYS", "command [arg [arg ...]]", |call, _, host| {
         host.describe_commands(CommandQuery::GetKeys, call)
     })
-    .arity(-3)
     .doc(
         "Returns the keys among the arguments of a command.",
         "2.8.13",
@@ -40,7 +38,6 @@ pub static TABLE: &[Spec] = &[
         "command [arg [arg ...]]",
         |call, _, host| host.describe_commands(CommandQuery::GetKeysAndFlags, call),
     )
-    .arity(-3)
     .doc(
         "Returns the keys among the arguments of a command, and what it does to them.",
         "7.0.0",
@@ -54,7 +51,6 @@ pub static TABLE: &[Spec] = &[
         "[command-name [command-name ...]]",
         |call, _, host| host.describe_commands(CommandQuery::Info, call),
     )
-    .arity(-2)
     .doc(
         "Describes commands for libraries.",
         "2.8.13",
@@ -66,7 +62,6 @@ pub static TABLE: &[Spec] = &[
         "[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]",
         |call, _, host| host.describe_commands(CommandQuery::List, call),
     )
-    .arity(-2)
     .doc(
         "Lists the names of commands.",
         "7.0.0",
@@ -77,15 +72,10 @@ pub static TABLE: &[Spec] = &[
 
 const CONNECTION: &[&str] = &["connection"];
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("COMMAND")
         .mark(Mark::WhileStarting)
-        .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE))
         .categories(CONNECTION)
 }

@@ -7,13 +7,13 @@ use crate::commands::core::errors::{Answer, SYNTAX};
 use crate::commands::core::handling::{Mark, Secrets};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
-    sub("GET", "parameter [parameter ...]", get).arity(-3).doc(
+    sub("GET", "parameter [parameter ...]", get).doc(
         "Returns the settings whose names match.",
         "2.0.0",
         "O(N) when N is the number of configuration parameters provided",
@@ -31,7 +31,6 @@ pub static TABLE: &[Spec] = &[
         .mark(Mark::ChangesSettings)
         .tips(ALL_NODES),
     sub("SET", "parameter value [parameter value ...]", set)
-        .arity(-4)
         .doc(
             "Changes settings of this node or of the cluster, all or none.",
             "2.0.0",
@@ -44,20 +43,10 @@ pub static TABLE: &[Spec] = &[
 
 const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("CONFIG")
-        .arity(2)
-        .flags(
-            Flags::ADMIN
-                .and(Flags::NOSCRIPT)
-                .and(Flags::LOADING)
-                .and(Flags::STALE),
-        )
+        .flags(Flags::NODE_ADMIN)
 }
 
 fn get(call: &Call, _: &Session, host: &dyn Host) -> Answer {

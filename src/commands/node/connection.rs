@@ -28,7 +28,6 @@ pub static TABLE: &[Spec] = &[
         "1.0.0",
         "O(N) where N is the number of passwords defined for the user",
     )
-    .arity(-2)
     .flags(HANDSHAKE)
     .mark(Mark::Authenticates)
     .secrets(Secrets::From(1)),
@@ -38,12 +37,10 @@ pub static TABLE: &[Spec] = &[
             "2.4.0",
             "Depends on subcommand.",
         )
-        .arity(-2)
         .categories(&[])
         .children(client::TABLE),
     Spec::new("ECHO", "message", Group::Connection, Handler::Node(echo))
         .doc("Returns what it is given.", "1.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
         .in_script(InScript::Echoes),
     Spec::new(
@@ -57,12 +54,10 @@ pub static TABLE: &[Spec] = &[
         "6.0.0",
         "O(1)",
     )
-    .arity(-1)
     .flags(HANDSHAKE)
     .secrets(Secrets::BehindAuth),
     Spec::new("PING", "[message]", Group::Connection, Handler::Node(ping))
         .doc("Returns PONG, or what it is given.", "1.0.0", "O(1)")
-        .arity(-1)
         .flags(Flags::FAST)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .mark(Mark::WhileSubscribed)
@@ -80,7 +75,6 @@ pub static TABLE: &[Spec] = &[
             "6.2.0",
             "O(1)",
         )
-        .arity(1)
         .flags(HANDSHAKE)
         .in_multi(InMulti::AtOnce)
         .mark(Mark::WhileSubscribed)
@@ -93,7 +87,6 @@ pub static TABLE: &[Spec] = &[
     )
     .reach(Reach::DatabasesFrom(1))
     .doc("Chooses the connection's database.", "1.0.0", "O(1)")
-    .arity(2)
     .flags(Flags::LOADING.and(Flags::STALE).and(Flags::FAST))
     .mark(Mark::SelectsDb)
     .in_script(InScript::Selects),

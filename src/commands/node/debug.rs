@@ -27,11 +27,7 @@ pub static TABLE: &[Spec] = &[
     ),
     help::spec("DEBUG", Group::Server, "1.0.0").mark(Mark::Debugs),
     sub("OBJECT", "key", Handler::Read(describe))
-        .keys(Keys::Range {
-            first: 2,
-            last: 2,
-            step: 1,
-        })
+        .keys(Keys::at(2))
         .access(&[&["RO"]])
         .doc("Describes how a value is kept.", "1.0.0", "O(1)"),
     sub("PROTOCOL", "type", Handler::Node(protocol)).doc(
@@ -60,13 +56,7 @@ const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Server, run)
         .of("DEBUG")
         .mark(Mark::Debugs)
-        .arity(3)
-        .flags(
-            Flags::ADMIN
-                .and(Flags::NOSCRIPT)
-                .and(Flags::LOADING)
-                .and(Flags::STALE),
-        )
+        .flags(Flags::NODE_ADMIN)
 }
 
 /// Refuses a command that a setting (`no`, `local` or `yes`) does not allow this client. Test suites look for this sentence

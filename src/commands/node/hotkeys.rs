@@ -8,7 +8,7 @@ use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::core::host::Host;
 use crate::commands::core::operator::{HotkeysOptions, HotkeysRequest};
 use crate::commands::core::session::{ClientMode, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::core::syntax::ArgumentKind;
 use crate::commands::help;
 
@@ -28,14 +28,9 @@ pub static TABLE: &[Spec] = &[
     sub("STOP", "", |_, _, host| host.hotkeys(HotkeysRequest::Stop)).doc("Ends the measurement, and keeps its results.", "8.6.0", "O(1)"),
 ];
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("HOTKEYS")
-        .arity(2)
         .flags(Flags::ADMIN.and(Flags::NOSCRIPT))
         .tips(&["request_policy:special"])
 }

@@ -3,12 +3,12 @@
 //! Events are `command`, `fast-command` and `commit` (waiting until writes are on their way to the disk). Redis has more:
 //! there everything waits for one thread.
 
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::facts::{Histogram, LatencyEvent};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
@@ -18,12 +18,10 @@ pub static TABLE: &[Spec] = &[
         .doc("Says in words what took long.", "2.8.13", "O(1)")
         .tips(EACH_NODE),
     sub("GRAPH", "event", graph)
-        .arity(3)
         .doc("Draws the samples of an event.", "2.8.13", "O(1)")
         .tips(EACH_NODE),
     help::spec("LATENCY", Group::Server, "2.8.13"),
     sub("HISTOGRAM", "[command [command ...]]", histogram)
-        .arity(-2)
         .doc(
             "Returns how many calls of each command took at most how long.",
             "7.0.0",
@@ -31,7 +29,6 @@ pub static TABLE: &[Spec] = &[
         )
         .tips(EACH_NODE),
     sub("HISTORY", "event", history)
-        .arity(3)
         .doc(
             "Returns the samples of an event: when, and how many milliseconds.",
             "2.8.13",
@@ -46,7 +43,6 @@ pub static TABLE: &[Spec] = &[
         )
         .tips(EACH_NODE),
     sub("RESET", "[event [event ...]]", reset)
-        .arity(-2)
         .doc(
             "Forgets samples and answers of how many events.",
             "2.8.13",
@@ -61,20 +57,10 @@ const EACH_NODE: &[&str] = &[
     "response_policy:special",
 ];
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("LATENCY")
-        .arity(2)
-        .flags(
-            Flags::ADMIN
-                .and(Flags::NOSCRIPT)
-                .and(Flags::LOADING)
-                .and(Flags::STALE),
-        )
+        .flags(Flags::NODE_ADMIN)
 }
 
 fn latest(_: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -82,9 +68,9 @@ fn latest(_: &Call, _: &Session, host: &dyn Host) -> Answer {
         let &(at, ms) = event.samples.last()?;
         Some(Reply::array([
             Reply::bulk_static(event.name),
-            int(at),
-            int(ms),
-            int(event.max_ms),
+            int_reply(at),
+            int_reply(ms),
+            int_reply(event.max_ms),
         ]))
     };
     Ok(Reply::array(
@@ -96,11 +82,9 @@ fn history(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     let samples = named(call.arg(2), host)
         .map(|event| event.samples)
         .unwrap_or_default();
-    Ok(Reply::array(
-        samples
-            .into_iter()
-            .map(|(at, ms)| Reply::array([int(at), int(ms)])),
-    ))
+    Ok(Reply::array(samples.into_iter().map(|(at, ms)| {
+        Reply::array([int_reply(at), int_reply(ms)])
+    })))
 }
 
 fn reset(call: &Call, _: &Session, host: &dyn Host) -> Answer {
@@ -164,7 +148,7 @@ fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
             "Nothing was noted. CONFIG SET latency-monitor-threshold says from how many milliseconds on it is. {more}"
         )));
     }
-    let told = |event: &LatencyEvent| {
+    let describe = |event: &LatencyEvent| {
         let count = event.samples.len();
         let mean = event
             .samples
@@ -179,7 +163,7 @@ fn doctor(_: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::text(
         events
             .iter()
-            .map(told)
+            .map(describe)
             .chain([more.to_owned()])
             .collect::<String>(),
     ))
@@ -201,18 +185,14 @@ fn histogram(call: &Call, _: &Session, host: &dyn Host) -> Answer {
     Ok(Reply::Map(pairs))
 }
 
-fn int(value: u64) -> Reply {
-    Reply::Int(value.try_into().unwrap_or(i64::MAX))
-}
-
 fn shown(histogram: &Histogram) -> (Reply, Reply) {
     let steps = histogram
         .cumulative
         .iter()
-        .map(|&(micros, calls)| (int(micros), int(calls)))
+        .map(|&(micros, calls)| (int_reply(micros), int_reply(calls)))
         .collect();
     let body = Reply::map([
-        ("calls", int(histogram.calls)),
+        ("calls", int_reply(histogram.calls)),
         ("histogram_usec", Reply::Map(steps)),
     ]);
     (Reply::bulk(histogram.command.clone()), body)

@@ -11,8 +11,8 @@ use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::help;
-use crate::model::look::PAGE;
-use crate::model::{Look, ReadText, RowKey, View};
+use crate::model::read_keys::PAGE;
+use crate::model::{ReadKeys, ReadText, RowKey, View};
 use crate::resp::Reply;
 
 /// The subcommands.
@@ -31,13 +31,8 @@ pub static TABLE: &[Spec] = &[
         .doc("Describes the node's memory.", "4.0.0", "O(1)")
         .tips(EACH_SHARD),
     sub("USAGE", "key [SAMPLES count]", Handler::Read(usage))
-        .arity(-3)
-        .only_looks()
-        .keys(Keys::Range {
-            first: 2,
-            last: 2,
-            step: 1,
-        })
+        .no_touch()
+        .keys(Keys::at(2))
         .access(&[&["RO"]])
         .doc(
             "Returns how many bytes a key and its value are stored in.",
@@ -54,9 +49,7 @@ const EACH_SHARD: &[&str] = &[
 const DEPENDS: &str = "Depends on how much memory is allocated, could be slow";
 
 const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
-    Spec::new(name, syntax, Group::Server, run)
-        .of("MEMORY")
-        .arity(2)
+    Spec::new(name, syntax, Group::Server, run).of("MEMORY")
 }
 
 /// The bytes of the key's rows as they are stored: every sibling counts.
@@ -214,7 +207,7 @@ mod tests {
     use crate::causality::{Cell, Clock, Dot, Moment, Payload, Value, Version};
     use crate::commands::resolve;
     use crate::commands::testing::{Bench, args};
-    use crate::model::look::RowPage;
+    use crate::model::read_keys::RowPage;
     use crate::model::{Fault, RowSource};
 
     /// One key, `k`.

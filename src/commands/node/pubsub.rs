@@ -15,13 +15,15 @@ use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 pub use crate::commands::core::requests::{Listening, News};
 use crate::commands::core::session::{ClientMode, Session, Subscription};
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, Keys, Reach, Spec};
+use crate::commands::core::spec::{
+    ClusterCall, ClusterFn, Flags, Group, Handler, Keys, Reach, Spec,
+};
 use crate::commands::help;
 use crate::resp::Reply;
 
 /// The table.
 pub static TABLE: &[Spec] = &[
-    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).arity(-2).doc(
+    subscribes("PSUBSCRIBE", "pattern [pattern ...]", Handler::Session(subscribe_patterns)).reach(Reach::ChannelPatterns).doc(
         "Subscribes to all channels that patterns fit.",
         "2.0.0",
         "O(N) where N is the number of patterns the client is already subscribed to.",
@@ -33,13 +35,11 @@ pub static TABLE: &[Spec] = &[
             "O(N+M) where N is the number of clients subscribed to the receiving channel and M is the total number of \
              subscribed patterns (by any client).",
         )
-        .arity(3)
         .flags(SENDS).reach(Reach::Channel)
         .mark(Mark::CountsAsWrite)
         .in_script(InScript::Publishes),
     Spec::new("PUBSUB", "", Group::PubSub, Handler::Container)
         .doc("A container for commands about subscriptions.", "2.8.0", "Depends on subcommand.")
-        .arity(-2)
         .children(SUBCOMMANDS),
     subscribes("PUNSUBSCRIBE", "[pattern [pattern ...]]", Handler::Session(unsubscribe_patterns)).doc(
         "Ends subscriptions to patterns; all of them if none is named.",
@@ -53,14 +53,12 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of clients subscribed to the receiving shard channel.",
         )
-        .arity(3)
         .flags(SENDS).reach(Reach::Channel)
         .keys(Keys::FIRST)
         .access(NO_KEY)
         .mark(Mark::CountsAsWrite)
         .in_script(InScript::PublishesToShard),
     subscribes("SSUBSCRIBE", "shardchannel [shardchannel ...]", Handler::Session(subscribe_shards)).reach(Reach::Channels)
-        .arity(-2)
         .keys(Keys::ALL)
         .access(NO_KEY)
         .doc(
@@ -68,7 +66,7 @@ pub static TABLE: &[Spec] = &[
             "7.0.0",
             "O(N) where N is the number of shard channels to subscribe to.",
         ),
-    subscribes("SUBSCRIBE", "channel [channel ...]", Handler::Session(subscribe_channels)).reach(Reach::Channels).arity(-2).doc(
+    subscribes("SUBSCRIBE", "channel [channel ...]", Handler::Session(subscribe_channels)).reach(Reach::Channels).doc(
         "Subscribes to channels.",
         "2.0.0",
         "O(N) where N is the number of channels to subscribe to.",
@@ -89,7 +87,7 @@ pub static TABLE: &[Spec] = &[
 ];
 
 static SUBCOMMANDS: &[Spec] = &[
-    sub("CHANNELS", "[pattern]", channels).arity(-2).doc(
+    sub("CHANNELS", "[pattern]", channels).doc(
         "Lists channels that somebody is subscribed to, on any node.",
         "2.8.0",
         "O(N) where N is the number of active channels, and assuming constant time pattern matching (relatively short \
@@ -101,18 +99,18 @@ static SUBCOMMANDS: &[Spec] = &[
         "2.8.0",
         "O(1)",
     ),
-    sub("NUMSUB", "[channel [channel ...]]", numbers).arity(-2).doc(
+    sub("NUMSUB", "[channel [channel ...]]", numbers).doc(
         "Counts the subscribers of channels, on all nodes.",
         "2.8.0",
         "O(N) for the NUMSUB subcommand, where N is the number of requested channels",
     ),
-    sub("SHARDCHANNELS", "[pattern]", shard_channels).arity(-2).doc(
+    sub("SHARDCHANNELS", "[pattern]", shard_channels).doc(
         "Lists shard channels that somebody is subscribed to, on any node.",
         "7.0.0",
         "O(N) where N is the number of active shard channels, and assuming constant time pattern matching (relatively \
          short shard channels).",
     ),
-    sub("SHARDNUMSUB", "[shardchannel [shardchannel ...]]", shard_numbers).arity(-2).doc(
+    sub("SHARDNUMSUB", "[shardchannel [shardchannel ...]]", shard_numbers).doc(
         "Counts the subscribers of shard channels, on all nodes.",
         "7.0.0",
         "O(N) for the SHARDNUMSUB subcommand, where N is the number of requested shard channels",
@@ -126,7 +124,7 @@ const SENDS: Flags = Flags::PUBSUB
 const NO_KEY: &[&[&str]] = &[&["not_key"]];
 
 const fn subscribes(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
-    Spec::new(name, syntax, Group::PubSub, run).arity(-1).flags(
+    Spec::new(name, syntax, Group::PubSub, run).flags(
         Flags::PUBSUB
             .and(Flags::NOSCRIPT)
             .and(Flags::LOADING)
@@ -134,14 +132,9 @@ const fn subscribes(name: &'static str, syntax: &'static str, run: Handler) -> S
     )
 }
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
     Spec::new(name, syntax, Group::PubSub, Handler::Cluster(run))
         .of("PUBSUB")
-        .arity(2)
         .flags(Flags::PUBSUB.and(Flags::LOADING).and(Flags::STALE))
 }
 

@@ -9,7 +9,7 @@ use crate::commands::core::errors::{Answer, CommandError, unknown_command};
 use crate::commands::core::facts::{SentinelFacts, SentinelNode};
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
@@ -27,14 +27,12 @@ pub static TABLE: &[Spec] = &[
     ),
     help::spec("SENTINEL", Group::Server, "6.2.0"),
     sub("MASTER", "master-name", master).doc("Describes the node to use.", "2.8.4", "O(1)"),
-    sub("MASTERS", "", masters).arity(2).doc(
+    sub("MASTERS", "", masters).doc(
         "Describes the node to use, under each set name.",
         "2.8.4",
         "O(1)",
     ),
-    sub("MYID", "", my_id)
-        .arity(2)
-        .doc("Returns the id of this node.", "6.2.0", "O(1)"),
+    sub("MYID", "", my_id).doc("Returns the id of this node.", "6.2.0", "O(1)"),
     sub("REPLICAS", "master-name", replicas).doc(
         "Describes all nodes but the one to use.",
         "5.0.0",
@@ -57,14 +55,9 @@ const NO_MASTER: &str =
     "LOADING this node reaches too few others to name a master: ask another node";
 
 /// Unlike in Sentinel, these are not for administrators only: applications ask them as the user that they have.
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("SENTINEL")
-        .arity(3)
         .flags(Flags::NOSCRIPT.and(Flags::STALE))
         .categories(&["connection"])
 }

@@ -14,7 +14,7 @@ use crate::commands::core::handling::{InScript, Mark};
 use crate::commands::core::host::Host;
 use crate::commands::core::modules::{MODULE_VERSION, MODULES};
 use crate::commands::core::session::{ReplyMode, Session};
-use crate::commands::core::spec::{Flags, Group, Handler, Reach, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Reach, Spec};
 use crate::resp::Reply;
 
 /// The table.
@@ -24,7 +24,6 @@ pub static TABLE: &[Spec] = &[
         .doc("Does nothing, successfully: there is no log that grows.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING)),
     node("BGSAVE", "[SCHEDULE]", background_save)
-        .arity(-1)
         .doc("Has everything written to disk, without waiting for it.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING)),
     node("COMMAND", "", command::all)
@@ -40,12 +39,10 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(ANYTIME))
         .internal(),
     node("FAILOVER", "[TO host port [FORCE]] [ABORT] [TIMEOUT milliseconds]", failover)
-        .arity(-1)
         .doc("Hands over to a replica; refused, since nodes are equal.", "6.2.0", "O(1)")
         .flags(ADMINS.and(Flags::STALE)),
     container("HOTKEYS", "A container for commands that find the most used keys.", "8.6.0", hotkeys::TABLE),
     node("INFO", "[section [section ...]]", info::info)
-        .arity(-1)
         .doc("Describes this node and what it did.", "1.0.0", "O(1)")
         .flags(ANYTIME)
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
@@ -58,7 +55,6 @@ pub static TABLE: &[Spec] = &[
         .categories(&["admin", "dangerous"]),
     container("LATENCY", "A container for commands about how long things take.", "2.8.13", latency::TABLE),
     node("LOLWUT", "[VERSION version]", lolwut)
-        .arity(-1)
         .doc("Draws a ring and tells the version.", "5.0.0", "")
         .flags(Flags::READONLY.and(Flags::FAST)),
     container("MEMORY", "A container for commands about memory.", "4.0.0", memory::TABLE),
@@ -77,7 +73,6 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(ANYTIME).and(Flags::ALLOW_BUSY))
         .internal(),
     node("REPLICAOF", "<host port | NO ONE>", replica_of)
-        .arity(3)
         .doc("Makes a replica of the node; refused, but for NO ONE.", "5.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE)),
     node("ROLE", "", role)
@@ -92,7 +87,6 @@ pub static TABLE: &[Spec] = &[
         .doc("Has everything written to disk.", "1.0.0", "O(N) where N is the total number of keys in all databases")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::NO_MULTI)),
     Spec::new("SHUTDOWN", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]", Group::Server, Handler::Session(shutdown))
-        .arity(-1)
         .doc(
             "Stops the node; all acknowledged writes stay.",
             "1.0.0",
@@ -101,7 +95,6 @@ pub static TABLE: &[Spec] = &[
         .flags(ADMINS.and(ANYTIME).and(Flags::NO_MULTI).and(Flags::ALLOW_BUSY))
         .mark(Mark::StopsNode),
     node("SLAVEOF", "<host port | NO ONE>", replica_of)
-        .arity(3)
         .doc("The former name of REPLICAOF.", "1.0.0", "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING).and(Flags::STALE))
         .deprecated("5.0.0", "`REPLICAOF`"),
@@ -123,7 +116,6 @@ static MODULE: &[Spec] = &[
     crate::commands::help::spec("MODULE", Group::Server, "5.0.0"),
     node("LIST", "", module_list)
         .of("MODULE")
-        .arity(2)
         .doc(
             "Lists the built-in modules.",
             "4.0.0",
@@ -131,24 +123,19 @@ static MODULE: &[Spec] = &[
         )
         .flags(ADMINS)
         .tips(&["nondeterministic_output_order"]),
-    module_refused("LOAD", "path [arg [arg ...]]", -3, "4.0.0"),
+    module_refused("LOAD", "path [arg [arg ...]]", "4.0.0"),
     module_refused(
         "LOADEX",
         "path [CONFIG name value [CONFIG name value ...]] [ARGS arg [arg ...]]",
-        -3,
         "7.0.0",
     ),
-    module_refused("UNLOAD", "name", 3, "4.0.0"),
+    module_refused("UNLOAD", "name", "4.0.0"),
 ];
 
 const ADMINS: Flags = Flags::ADMIN.and(Flags::NOSCRIPT);
 const ANYTIME: Flags = Flags::LOADING.and(Flags::STALE);
 
-const fn node(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn node(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
 }
 
@@ -159,20 +146,13 @@ const fn container(
     children: &'static [Spec],
 ) -> Spec {
     Spec::new(name, "", Group::Server, Handler::Container)
-        .arity(-2)
         .doc(summary, since, "Depends on subcommand.")
         .children(children)
 }
 
-const fn module_refused(
-    name: &'static str,
-    syntax: &'static str,
-    arity: i16,
-    since: &'static str,
-) -> Spec {
+const fn module_refused(name: &'static str, syntax: &'static str, since: &'static str) -> Spec {
     node(name, syntax, module)
         .of("MODULE")
-        .arity(arity)
         .doc("Refused: modules cannot be loaded.", since, "O(1)")
         .flags(ADMINS.and(Flags::NO_ASYNC_LOADING))
 }

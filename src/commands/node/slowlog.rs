@@ -6,14 +6,13 @@ use crate::commands::core::errors::{Answer, misused};
 use crate::commands::core::facts::SlowEntry;
 use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{Flags, Group, Handler, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, NodeFn, Spec};
 use crate::commands::help;
 use crate::resp::Reply;
 
 /// The subcommands.
 pub static TABLE: &[Spec] = &[
     sub("GET", "[count]", get)
-        .arity(-2)
         .doc(
             "Returns the latest slow commands.",
             "2.2.12",
@@ -40,14 +39,9 @@ pub static TABLE: &[Spec] = &[
 /// How many entries are answered unless the client says otherwise.
 const DEFAULT_COUNT: usize = 10;
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session, &dyn Host) -> Answer,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: NodeFn) -> Spec {
     Spec::new(name, syntax, Group::Server, Handler::Node(run))
         .of("SLOWLOG")
-        .arity(2)
         .flags(Flags::ADMIN.and(Flags::LOADING).and(Flags::STALE))
 }
 

@@ -151,9 +151,9 @@ impl SinglePartitionRun<'_, '_, '_> {
     }
 
     fn covers(&self, call: &Call) -> bool {
-        let covers = |key: &Bytes| key.len() <= MAX_KEY_BYTES && self.draft.covers(key);
+        let covers = |key: &Bytes| key.len() <= MAX_KEY_BYTES && self.draft.scope().covers(key);
         let names_its_keys = || !call.reads_undeclared_keys() && call.keys().next().is_some();
-        (self.draft.covers_all() || names_its_keys()) && call.keys().all(covers)
+        (self.draft.scope().covers_all() || names_its_keys()) && call.keys().all(covers)
     }
 
     /// What needs no rows, and no more of the node than is known here.
@@ -208,7 +208,7 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
         let answer = match spec.in_step() {
             Handler::Read(read) if self.covers(&call) => self.draft.read(|view| read(&call, view)),
             Handler::Write(write) if self.covers(&call) => {
-                self.draft.save();
+                self.draft.editor().save();
                 write(&call, self.draft)
             }
             _ => match self.plain(&call) {
@@ -233,7 +233,7 @@ impl ScriptHost for SinglePartitionRun<'_, '_, '_> {
             }
             Err(refused) => {
                 if let Handler::Write(_) = spec.in_step() {
-                    self.draft.go_back();
+                    self.draft.editor().go_back();
                 }
                 refused.into_reply()
             }

@@ -6,7 +6,9 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::{CommandError, misused};
 pub use crate::commands::core::requests::{AboutFunctions, Policy};
 use crate::commands::core::session::Session;
-use crate::commands::core::spec::{ClusterCall, Flags, Group, Handler, KeySearch, Keys, Spec};
+use crate::commands::core::spec::{
+    ClusterCall, ClusterFn, Flags, Group, Handler, KeySearch, Keys, Spec,
+};
 use crate::commands::help;
 
 /// `FCALL` and its kin.
@@ -22,7 +24,6 @@ pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
         "7.0.0",
         "Depends on the function that is executed.",
     )
-    .arity(-3)
     .keys(Keys::Found(
         |args| super::keys_of(args).unwrap_or_default().collect(),
         &[KeySearch::Counted(2, 1)],
@@ -33,13 +34,11 @@ pub(super) const fn fcall(name: &'static str, summary: &'static str) -> Spec {
 /// `FUNCTION` and its subcommands.
 pub(super) const CONTAINER: Spec = Spec::new("FUNCTION", "", Group::Scripting, Handler::Container)
     .doc("Manages functions.", "7.0.0", "Depends on subcommand.")
-    .arity(-2)
     .categories(&[])
     .children(SUBCOMMANDS);
 
 const SUBCOMMANDS: &[Spec] = &[
     sub("DELETE", "library-name", delete)
-        .arity(3)
         .flags(WRITES)
         .tips(SHARDS)
         .doc("Deletes a library and its functions.", "7.0.0", "O(1)"),
@@ -49,7 +48,6 @@ const SUBCOMMANDS: &[Spec] = &[
         "O(N) where N is the number of functions",
     ),
     sub("FLUSH", "[ASYNC | SYNC]", flush)
-        .arity(-2)
         .flags(WRITES)
         .tips(SHARDS)
         .doc(
@@ -73,7 +71,6 @@ const SUBCOMMANDS: &[Spec] = &[
         "[LIBRARYNAME library-name-pattern] [WITHCODE]",
         list,
     )
-    .arity(-2)
     .tips(&["nondeterministic_output_order"])
     .doc(
         "Lists libraries and their functions.",
@@ -81,7 +78,6 @@ const SUBCOMMANDS: &[Spec] = &[
         "O(N) where N is the number of functions",
     ),
     sub("LOAD", "[REPLACE] function-code", load)
-        .arity(-3)
         .flags(WRITES.and(Flags::DENYOOM))
         .tips(SHARDS)
         .doc(
@@ -94,7 +90,6 @@ const SUBCOMMANDS: &[Spec] = &[
         "serialized-value [FLUSH | APPEND | REPLACE]",
         restore,
     )
-    .arity(-3)
     .flags(WRITES.and(Flags::DENYOOM))
     .tips(SHARDS)
     .doc(
@@ -120,14 +115,9 @@ const STATS: &[&str] = &[
     "response_policy:special",
 ];
 
-const fn sub(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &Session) -> Result<ClusterCall, CommandError>,
-) -> Spec {
+const fn sub(name: &'static str, syntax: &'static str, run: ClusterFn) -> Spec {
     Spec::new(name, syntax, Group::Scripting, Handler::Cluster(run))
         .of("FUNCTION")
-        .arity(2)
         .flags(Flags::NOSCRIPT)
 }
 

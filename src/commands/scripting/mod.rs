@@ -51,7 +51,6 @@ pub static TABLE: &[Spec] = &[
     functions::CONTAINER,
     Spec::new("SCRIPT", "", Group::Scripting, Handler::Container)
         .doc("Manages scripts.", "2.6.0", "Depends on subcommand.")
-        .arity(-2)
         .categories(&[])
         .children(SCRIPT),
 ];
@@ -61,7 +60,6 @@ const READS: &[&[&str]] = &[&["RO", "access"]];
 const RUNS: Flags = Flags::NOSCRIPT
     .and(Flags::STALE)
     .and(Flags::SKIP_MONITOR)
-    .and(Flags::MOVABLEKEYS)
     .and(Flags::NO_MANDATORY_KEYS);
 
 const fn eval(
@@ -77,7 +75,6 @@ const fn eval(
     };
     Spec::new(name, syntax, Group::Scripting, Handler::Script(called))
         .doc(summary, since, "Depends on the script that is executed.")
-        .arity(-3)
         .keys(Keys::Found(
             |args| keys_of(args).unwrap_or_default().collect(),
             &[KeySearch::Counted(2, 1)],
@@ -93,17 +90,17 @@ const NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succee
 const ONE: &[&str] = &["request_policy:all_shards", "response_policy:one_succeeded"];
 
 const SCRIPT: &[Spec] = &[
-    sub("DEBUG", "<YES | SYNC | NO>", Handler::Node(debug)).arity(3).doc(
+    sub("DEBUG", "<YES | SYNC | NO>", Handler::Node(debug)).doc(
         "Refused: there is no debugger here.",
         "3.2.0",
         "O(1)",
     ),
-    sub("EXISTS", "sha1 [sha1 ...]", Handler::Cluster(exists)).arity(-3).tips(EVERY).doc(
+    sub("EXISTS", "sha1 [sha1 ...]", Handler::Cluster(exists)).tips(EVERY).doc(
         "Says which scripts the cluster knows.",
         "2.6.0",
         "O(N) with N being the number of scripts to check (so checking a single script is an O(1) operation).",
     ),
-    sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).arity(-2).tips(NODES).doc(
+    sub("FLUSH", "[ASYNC | SYNC]", Handler::Cluster(flush)).tips(NODES).doc(
         "Forgets all scripts, on all nodes.",
         "2.6.0",
         "O(N) with N being the number of scripts in cache",
@@ -113,12 +110,12 @@ const SCRIPT: &[Spec] = &[
         .flags(Flags::ALLOW_BUSY)
         .tips(ONE)
         .doc("Ends the script that has run for too long, unless it has written.", "2.6.0", "O(1)"),
-    sub("LOAD", "script", Handler::Cluster(load)).arity(3).flags(Flags::STALE).tips(NODES).doc(
+    sub("LOAD", "script", Handler::Cluster(load)).flags(Flags::STALE).tips(NODES).doc(
         "Makes a script known to the cluster without running it.",
         "2.6.0",
         "O(N) with N being the length in bytes of the script body.",
     ),
-    sub("SHOW", "sha1", Handler::Cluster(show)).arity(3).flags(Flags::STALE).doc(
+    sub("SHOW", "sha1", Handler::Cluster(show)).flags(Flags::STALE).doc(
         "Returns the text of a script that the cluster knows.",
         "8.0.0",
         "O(1)",
@@ -128,7 +125,6 @@ const SCRIPT: &[Spec] = &[
 const fn sub(name: &'static str, syntax: &'static str, run: Handler) -> Spec {
     Spec::new(name, syntax, Group::Scripting, run)
         .of("SCRIPT")
-        .arity(2)
         .flags(Flags::NOSCRIPT)
 }
 

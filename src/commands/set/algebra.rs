@@ -11,8 +11,8 @@ pub use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{member_of, piece};
-use crate::model::look::HeldKind;
-use crate::model::{Draft, Element, Fault, Look, Ttl, View};
+use crate::model::read_keys::HeldKind;
+use crate::model::{Draft, Element, Fault, ReadKeys, Ttl, View};
 use crate::resp::Reply;
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
@@ -118,22 +118,22 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
 
 /// What `operation` makes of the sets at `keys`, at most so many, in the order of rows.
 pub fn combine(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     keys: &[Bytes],
     operation: Operation,
     most: u64,
 ) -> Result<Vec<Element>, CommandError> {
     let mut sets = Vec::with_capacity(keys.len());
     for key in keys {
-        sets.push((key, look.open(key, Kind::Set)?));
+        sets.push((key, reader.open(key, Kind::Set)?));
     }
     match operation {
-        Operation::Union => union(look, &sets),
-        Operation::Diff => among(look, &sets, false, most),
+        Operation::Union => union(reader, &sets),
+        Operation::Diff => among(reader, &sets, false, most),
         Operation::Inter if sets.iter().any(|(_, held)| held.is_none()) => Ok(Vec::new()),
         Operation::Inter => {
             sets.sort_by_key(|(_, held)| held.map(|held| held.count));
-            among(look, &sets, true, most)
+            among(reader, &sets, true, most)
         }
     }
 }
@@ -142,7 +142,7 @@ type Sets<'a> = [(&'a Bytes, Option<HeldKind>)];
 
 /// Members of the first set that all others have, or that none has.
 fn among(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     sets: &Sets,
     wanted: bool,
     most: u64,
@@ -153,7 +153,7 @@ fn among(
     };
     let mut from = Some(Bytes::new());
     while let Some(at) = from {
-        let (elements, next) = members_from(look, first, *held, &at)?;
+        let (elements, next) = members_from(reader, first, *held, &at)?;
         from = next;
         for element in elements {
             if found.len() as u64 >= most {
@@ -162,7 +162,7 @@ fn among(
             let mut fits = true;
             for (other, held) in others {
                 let Some(held) = held else { continue };
-                fits = look.element(other, *held, &element.name)?.is_some() == wanted;
+                fits = reader.element(other, *held, &element.name)?.is_some() == wanted;
                 if !fits {
                     break;
                 }
@@ -175,12 +175,12 @@ fn among(
     Ok(found)
 }
 
-fn union(look: &mut impl Look, sets: &Sets) -> Result<Vec<Element>, CommandError> {
+fn union(reader: &mut impl ReadKeys, sets: &Sets) -> Result<Vec<Element>, CommandError> {
     let mut names = BTreeSet::new();
     let mut found = Vec::new();
     for (key, held) in sets {
         let Some(held) = held else { continue };
-        look.each(key, *held, |element| {
+        reader.each(key, *held, |element| {
             if names.insert(element.name.clone()) {
                 found.push(element);
             }

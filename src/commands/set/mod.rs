@@ -14,12 +14,13 @@ use super::core::call::Call;
 use super::core::errors::{Answer, SYNTAX};
 use super::core::handling::Mark;
 use super::core::notify::{EventNames, Events, growth};
-use super::core::spec::{Flags, Group, Handler, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use super::elements::{Draw, all, draw, drawn, member_of, name_of, positive, scan};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
-use crate::model::look::{HeldKind, PAGE, Span};
-use crate::model::{Became, Draft, Element, Fault, Look, Ttl, View};
+use crate::commands::core::call::int_reply;
+use crate::model::read_keys::{HeldKind, PAGE, Span};
+use crate::model::{Became, Draft, Element, Fault, ReadKeys, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub use algebra::{Operation, combine, replace};
@@ -32,7 +33,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members added",
         )
-        .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Edits("sadd"))
@@ -43,13 +43,11 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members removed",
         )
-        .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("srem")),
     write("SMOVE", "source destination member", smove)
         .doc("Moves a member from one set to another.", "1.0.0", "O(1)")
-        .arity(4)
         .flags(Flags::FAST)
         .keys(TWO)
         .access(&[&["RW", "access", "delete"], &["RW", "insert"]])
@@ -62,14 +60,12 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members removed",
         )
-        .arity(-2)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
         .tips(&["nondeterministic_output"])
         .events(Events::Edits("spop")),
     read("SISMEMBER", "key member", sismember)
         .doc("Says whether a set has a member.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("SMISMEMBER", "key member [member ...]", smismember)
@@ -78,12 +74,10 @@ pub const TABLE: &[Spec] = &[
             "6.2.0",
             "O(N), N the number of members",
         )
-        .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RO", "access"]]),
     read("SCARD", "key", scard)
         .doc("Returns the number of members of a set.", "1.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("SMEMBERS", "key", smembers)
@@ -92,7 +86,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members",
         )
-        .arity(2)
         .tips(&["nondeterministic_output_order"]),
     read("SRANDMEMBER", "key [count]", srandmember)
         .doc(
@@ -100,7 +93,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members returned",
         )
-        .arity(-2)
         .tips(&["nondeterministic_output"]),
     read("SSCAN", "key cursor [MATCH pattern] [COUNT count]", sscan)
         .doc(
@@ -108,7 +100,6 @@ pub const TABLE: &[Spec] = &[
             "2.8.0",
             "O(N), N the number of members returned",
         )
-        .arity(-3)
         .tips(&["nondeterministic_output"]),
     read("SINTER", "key [key ...]", algebra::sinter)
         .doc(
@@ -116,7 +107,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N*M), N the smallest, M the number of sets",
         )
-        .arity(-2)
         .keys(Keys::ALL)
         .tips(&["nondeterministic_output_order"]),
     read(
@@ -129,8 +119,6 @@ pub const TABLE: &[Spec] = &[
         "7.0.0",
         "O(N*M), N the smallest, M the number of sets",
     )
-    .arity(-3)
-    .flags(Flags::MOVABLEKEYS)
     .keys(Keys::COUNTED)
     .key_by_key(KeyByKey::CountCommon(Kind::Set)),
     write(
@@ -143,7 +131,6 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N*M), N the smallest, M the number of sets",
     )
-    .arity(-3)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(&[&["RW", "update"], &["RO", "access"]])
@@ -155,7 +142,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N), N the number of members of all",
         )
-        .arity(-2)
         .keys(Keys::ALL)
         .tips(&["nondeterministic_output_order"]),
     write(
@@ -168,7 +154,6 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N), N the number of members of all",
     )
-    .arity(-3)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(STORES)
@@ -180,7 +165,6 @@ pub const TABLE: &[Spec] = &[
             "1.0.0",
             "O(N*M), N the first, M the others",
         )
-        .arity(-2)
         .keys(Keys::ALL)
         .tips(&["nondeterministic_output_order"]),
     write(
@@ -193,7 +177,6 @@ pub const TABLE: &[Spec] = &[
         "1.0.0",
         "O(N*M), N the first, M the others",
     )
-    .arity(-3)
     .flags(Flags::DENYOOM)
     .keys(Keys::ALL)
     .access(STORES)
@@ -201,26 +184,14 @@ pub const TABLE: &[Spec] = &[
     .key_by_key(KeyByKey::StoreSet(Operation::Diff)),
 ];
 
-const TWO: Keys = Keys::Range {
-    first: 1,
-    last: 2,
-    step: 1,
-};
+const TWO: Keys = Keys::between(1, 2);
 const STORES: &[&[&str]] = &[&["OW", "update"], &["RO", "access"]];
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Set, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Set, Handler::Write(run)).keys(Keys::FIRST)
 }
 
@@ -332,9 +303,7 @@ fn has(view: &mut View, key: &[u8], held: Option<HeldKind>, member: &[u8]) -> An
 
 fn scard(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Set)?;
-    Ok(Reply::Int(held.map_or(0, |held| {
-        i64::try_from(held.count).unwrap_or(i64::MAX)
-    })))
+    Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
 fn smembers(call: &Call, view: &mut View) -> Answer {
@@ -376,12 +345,12 @@ fn sscan(call: &Call, view: &mut View) -> Answer {
 
 /// Members of a set in the order of rows, behind `from`.
 fn members_from(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: HeldKind,
     from: &[u8],
 ) -> Result<(Vec<Element>, Option<Bytes>), Fault> {
-    look.page(key, held, Span { from, to: None }, PAGE)
+    reader.page(key, held, Span { from, to: None }, PAGE)
 }
 
 fn move_events(_: &Call, became: &Became, _: u64) -> EventNames {

@@ -125,7 +125,7 @@ pub fn rows_of(first: u8, owner: &[u8]) -> Vec<u8> {
 }
 
 /// After this many deliveries, a group's `pending_from` is recomputed.
-const LOOKED_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
+const RECHECK_AFTER: u64 = if cfg!(test) { 20 } else { 1_000 };
 
 /// A consumer group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -233,9 +233,9 @@ impl ConsumerGroup {
     }
 
     /// Counts deliveries, and returns whether `pending_from` is due to be recomputed.
-    pub fn is_to_look(&mut self, delivered: usize) -> bool {
+    pub fn is_recheck_due(&mut self, delivered: usize) -> bool {
         self.since = self.since.saturating_add(delivered as u64);
-        self.since >= LOOKED_AFTER
+        self.since >= RECHECK_AFTER
     }
 
     /// The content of its row.

@@ -28,7 +28,7 @@ use super::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use super::core::handling::{InScript, Mark};
 use super::core::notify::{EventNames, Events};
 use super::core::outcome::Obstacle;
-use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, Spec};
+use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use super::elements::READ_AT_ONCE;
 use super::help::spec as help;
@@ -53,7 +53,6 @@ pub const TABLE: &[Spec] = &[
         add::xadd,
     )
     .doc("Adds an entry to a stream; creates the key if need be.", "5.0.0", "O(1), and O(N) to trim N entries")
-    .arity(-5)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
@@ -61,7 +60,6 @@ pub const TABLE: &[Spec] = &[
     .mark(Mark::Bookkeeping),
     write("XCFGSET", "key [IDMP-DURATION idmp-duration] [IDMP-MAXSIZE idmp-maxsize]", producers::xcfgset)
         .doc("Sets how much a stream remembers of idempotent producers.", "8.6.0", "O(N) to forget N messages")
-        .arity(-2)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .argument_kinds(&[("idmp-duration", ArgumentKind::Integer), ("idmp-maxsize", ArgumentKind::Integer)])
@@ -69,59 +67,49 @@ pub const TABLE: &[Spec] = &[
         .mark(Mark::Bookkeeping),
     write("XIDMPRECORD", "key pid iid stream-id", producers::xidmprecord)
         .doc("Records an existing entry as the message of an idempotent producer.", "8.6.2", "O(1)")
-        .arity(5)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
         .mark(Mark::Bookkeeping),
     write("XTRIM", "key <<MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]>", add::xtrim)
         .doc("Removes entries from the front of a stream.", "5.0.0", "O(N), N the number of entries removed")
-        .arity(-4)
         .access(&[&["RW", "delete"]])
         .tips(&["nondeterministic_output"])
         .events(Events::Edits("xtrim")),
     write("XDEL", "key id [id ...]", delete::xdel)
         .doc("Removes entries from a stream.", "5.0.0", "O(N), N the number of entries")
-        .arity(-3)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xdel")),
     write("XDELEX", "key [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xdelex)
         .doc("Removes entries, with regard to consumer groups.", "8.2.0", "O(N*M), for N ids and M groups")
-        .arity(-5)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .events(Events::Computed(delete_events))
         .mark(Mark::Bookkeeping),
     write("XACKDEL", "key group [KEEPREF | DELREF | ACKED] <IDS numids id [id ...]>", delete::xackdel)
         .doc("Acknowledges entries and removes them.", "8.2.0", "O(N*M), for N ids and M groups")
-        .arity(-6)
         .flags(Flags::FAST)
         .access(&[&["RW", "update", "delete"]])
         .events(Events::Computed(delete_events))
         .mark(Mark::Bookkeeping),
     write("XSETID", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", xsetid)
         .doc("Sets the last id of a stream.", "5.0.0", "O(1)")
-        .arity(-3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Edits("xsetid"))
         .mark(Mark::Bookkeeping),
     read("XLEN", "key", xlen)
         .doc("Returns the number of entries of a stream.", "5.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("XRANGE", "key start end [COUNT count]", |c, v| range(c, v, Way::Up))
-        .doc("Returns entries of a stream, the first first.", "5.0.0", "O(N), N the number of entries returned")
-        .arity(-4),
+        .doc("Returns entries of a stream, the first first.", "5.0.0", "O(N), N the number of entries returned"),
     read("XREVRANGE", "key end start [COUNT count]", |c, v| range(c, v, Way::Down))
-        .doc("Returns entries of a stream, the last first.", "5.0.0", "O(N), N the number of entries returned")
-        .arity(-4),
+        .doc("Returns entries of a stream, the last first.", "5.0.0", "O(N), N the number of entries returned"),
     read("XREAD", "[COUNT count] [BLOCK milliseconds] <STREAMS key [key ...] id [id ...]>", read::xread)
         .doc("Returns entries of streams behind given ids.", "5.0.0", "O(N), N the number of entries returned")
-        .arity(-4)
-        .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
+        .flags(Flags::BLOCKING)
         .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 1)]))
         .waits(read::FOR_ENTRIES)
         .key_by_key(KeyByKey::ReadStreams)
@@ -137,9 +125,8 @@ pub const TABLE: &[Spec] = &[
         "5.0.0",
         "O(N), N the number of entries returned; with CLAIM, of all that are pending",
     )
-    .arity(-7)
     .argument_kinds(&[("min-idle-time", ArgumentKind::Integer)])
-    .flags(Flags::BLOCKING.and(Flags::MOVABLEKEYS))
+    .flags(Flags::BLOCKING)
     .keys(Keys::Found(read::keys, &[KeySearch::HalfAfter("STREAMS", 4)]))
     .access(&[&["RO", "access"]])
     .waits(&read::FOR_ANYTHING)
@@ -149,14 +136,12 @@ pub const TABLE: &[Spec] = &[
     .in_script(InScript::RefusesBlock),
     write("XACK", "key group id [id ...]", pending::xack)
         .doc("Acknowledges entries that were delivered to a group.", "5.0.0", "O(N), N the number of ids")
-        .arity(-4)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
         .mark(Mark::Bookkeeping),
     write("XNACK", "key group <SILENT | FAIL | FATAL> <IDS numids id [id ...]> [RETRYCOUNT count] [FORCE]", pending::xnack)
         .doc("Releases pending entries, so that any consumer can claim them at once.", "8.8.0", "O(N), N the number of ids")
-        .arity(-7)
         .flags(Flags::FAST)
         .access(&[&["RW", "update"]])
         .events(Events::Computed(no_events))
@@ -167,7 +152,6 @@ pub const TABLE: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of entries returned; for the summary, of all that are pending",
         )
-        .arity(-3)
         .tips(&["nondeterministic_output"])
         .argument_kinds(&[("min-idle-time", ArgumentKind::Integer)]),
     write(
@@ -177,7 +161,6 @@ pub const TABLE: &[Spec] = &[
         pending::xclaim,
     )
     .doc("Gives entries that others did not acknowledge to a consumer.", "5.0.0", "O(N), N the number of ids")
-    .arity(-6)
     .flags(Flags::FAST)
     .access(&[&["RW", "update"]])
     .tips(&["nondeterministic_output"])
@@ -185,7 +168,6 @@ pub const TABLE: &[Spec] = &[
     .mark(Mark::Bookkeeping),
     write("XAUTOCLAIM", "key group consumer min-idle-time start [COUNT count] [JUSTID]", pending::xautoclaim)
         .doc("The same for whatever has been pending for so long, a part at a time.", "6.2.0", "O(1) if COUNT is small")
-        .arity(-6)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete"]])
         .tips(&["nondeterministic_output"])
@@ -203,7 +185,6 @@ const GROUPS: &[Spec] = &[
     )
     .of("XGROUP")
     .doc("Creates a consumer group.", "5.0.0", "O(1)")
-    .arity(-5)
     .flags(Flags::DENYOOM)
     .keys(SECOND)
     .access(&[&["RW", "insert"]])
@@ -216,7 +197,6 @@ const GROUPS: &[Spec] = &[
     )
     .of("XGROUP")
     .doc("Creates a consumer in a group.", "6.2.0", "O(1)")
-    .arity(5)
     .flags(Flags::DENYOOM)
     .keys(SECOND)
     .access(&[&["RW", "insert"]])
@@ -229,7 +209,6 @@ const GROUPS: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of entries that it has",
         )
-        .arity(5)
         .keys(SECOND)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xgroup-delconsumer"))
@@ -241,7 +220,6 @@ const GROUPS: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of entries pending",
         )
-        .arity(4)
         .keys(SECOND)
         .access(&[&["RW", "delete"]])
         .events(Events::Edits("xgroup-destroy"))
@@ -254,7 +232,6 @@ const GROUPS: &[Spec] = &[
     )
     .of("XGROUP")
     .doc("Sets the id that a group was last given.", "5.0.0", "O(1)")
-    .arity(-5)
     .keys(SECOND)
     .access(&[&["RW", "update"]])
     .events(Events::Edits("xgroup-setid"))
@@ -269,7 +246,6 @@ const INFO: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of entries pending",
         )
-        .arity(4)
         .keys(SECOND)
         .tips(&["nondeterministic_output"]),
     read("GROUPS", "key", info::groups)
@@ -279,7 +255,6 @@ const INFO: &[Spec] = &[
             "5.0.0",
             "O(N), N the number of entries pending",
         )
-        .arity(3)
         .keys(SECOND),
     help("XINFO", Group::Stream, "5.0.0"),
     read("STREAM", "key [FULL [COUNT count]]", info::stream)
@@ -289,35 +264,21 @@ const INFO: &[Spec] = &[
             "5.0.0",
             "O(1); with FULL O(N), N the number of entries shown",
         )
-        .arity(-3)
         .keys(SECOND),
 ];
 
-const SECOND: Keys = Keys::Range {
-    first: 2,
-    last: 2,
-    step: 1,
-};
+const SECOND: Keys = Keys::at(2);
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::Stream, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::Stream, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 const fn container(name: &'static str, children: &'static [Spec]) -> Spec {
     Spec::new(name, "", Group::Stream, Handler::Container)
-        .arity(-2)
         .children(children)
         .categories(&[])
 }

@@ -15,8 +15,8 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
 use crate::base::stream_settings::IdempotencyWindow;
-use crate::model::look::{HeldKind, PAGE, Span};
-use crate::model::{Draft, Element, Fault, Look, View, Visible};
+use crate::model::read_keys::{HeldKind, PAGE, Span};
+use crate::model::{Draft, Element, Fault, ReadKeys, View, Visible};
 use crate::resp::Reply;
 
 /// A stream that is there.
@@ -50,8 +50,8 @@ impl<'k> Opened<'k> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] when the key holds something else.
-    pub fn read(look: &mut impl Look, key: &'k [u8]) -> Result<Option<Self>, Fault> {
-        let Some(held) = look.open(key, Kind::Stream)? else {
+    pub fn read(reader: &mut impl ReadKeys, key: &'k [u8]) -> Result<Option<Self>, Fault> {
+        let Some(held) = reader.open(key, Kind::Stream)? else {
             return Ok(None);
         };
         let mut stream = Opened {
@@ -60,7 +60,7 @@ impl<'k> Opened<'k> {
             log: Log::default(),
             len: held.count,
         };
-        stream.log = Log::join(&stream.logs(look)?).0;
+        stream.log = Log::join(&stream.logs(reader)?).0;
         Ok(Some(stream))
     }
 
@@ -79,7 +79,7 @@ impl<'k> Opened<'k> {
         let (log, parted) = Log::join(&stream.logs(draft)?);
         stream.log = log;
         if let Some(parted) = parted {
-            stream.look_again(draft, parted)?;
+            stream.recheck(draft, parted)?;
         }
         Ok(Some(stream))
     }
@@ -119,12 +119,12 @@ impl<'k> Opened<'k> {
         draft.put_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW], data.into())
     }
 
-    fn logs(&self, look: &mut impl Look) -> Result<SmallVec<[Log; 1]>, Fault> {
-        let sides = self.sides(look, LOG, Log::read)?;
+    fn logs(&self, reader: &mut impl ReadKeys) -> Result<SmallVec<[Log; 1]>, Fault> {
+        let sides = self.sides(reader, LOG, Log::read)?;
         Ok(sides.into_iter().map(|(_, log)| log).collect())
     }
 
-    fn look_again(&mut self, draft: &mut Draft, parted: Id) -> Result<(), Fault> {
+    fn recheck(&mut self, draft: &mut Draft, parted: Id) -> Result<(), Fault> {
         for (name, sides) in self.groups_by_side(draft)? {
             self.put_group(
                 draft,
@@ -135,13 +135,13 @@ impl<'k> Opened<'k> {
             )?;
         }
         // The first entry is not looked for: what a side added may not be here yet, and would lie before what is.
-        self.log.begin(draft.actor());
+        self.log.begin(draft.scope().actor());
         self.put_log(draft)
     }
 
     /// Writes the log, as whatever adds or removes entries must.
     pub fn put_log(&mut self, draft: &mut Draft) -> Result<(), Fault> {
-        self.log.written_by(draft.actor());
+        self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Tag::STREAM_SIDE, LOG, self.log.to_bytes().into())
     }
 
@@ -150,7 +150,7 @@ impl<'k> Opened<'k> {
         let mut data = Vec::with_capacity(fields.iter().map(|field| field.len() + 3).sum());
         fields.iter().for_each(|field| put_bytes(&mut data, field));
         // Before the entry: what it follows is where this writer begins.
-        self.log.written_by(draft.actor());
+        self.log.written_by(draft.scope().actor());
         draft.put_beside(self.key, Kind::Stream.tag(), &id.name(), data.into())?;
         if self.len == 0 {
             self.log.first = id;
@@ -167,10 +167,10 @@ impl<'k> Opened<'k> {
     }
 
     /// Notes the first entry, of which none lies before `from`.
-    pub fn find_first(&mut self, look: &mut impl Look, from: Id) -> Result<(), Fault> {
+    pub fn find_first(&mut self, reader: &mut impl ReadKeys, from: Id) -> Result<(), Fault> {
         let mut first = Id::MIN;
         if self.len > 0 {
-            self.walk(look, (from, Id::MAX), Way::Up, 1, |id, _| {
+            self.walk(reader, (from, Id::MAX), Way::Up, 1, |id, _| {
                 first = id;
                 ControlFlow::Break(())
             })?;
@@ -180,14 +180,14 @@ impl<'k> Opened<'k> {
     }
 
     /// An entry, if it is there.
-    pub fn entry(&self, look: &mut impl Look, id: Id) -> Result<Option<Element>, Fault> {
-        look.element(self.key, self.held, &id.name())
+    pub fn entry(&self, reader: &mut impl ReadKeys, id: Id) -> Result<Option<Element>, Fault> {
+        reader.element(self.key, self.held, &id.name())
     }
 
     /// The last entry that is there.
-    pub fn last(&self, look: &mut impl Look) -> Result<Option<Id>, Fault> {
+    pub fn last(&self, reader: &mut impl ReadKeys) -> Result<Option<Id>, Fault> {
         let mut last = None;
-        self.walk(look, (Id::MIN, Id::MAX), Way::Down, 1, |id, _| {
+        self.walk(reader, (Id::MIN, Id::MAX), Way::Down, 1, |id, _| {
             last = Some(id);
             ControlFlow::Break(())
         })?;
@@ -197,7 +197,7 @@ impl<'k> Opened<'k> {
     /// Calls `each` with the entries of a range, both ends included, until it breaks; `expected` is how many it may want.
     pub fn walk(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         (from, until): (Id, Id),
         way: Way,
         expected: u64,
@@ -209,16 +209,13 @@ impl<'k> Opened<'k> {
         );
         let limit = usize::try_from(expected).map_or(PAGE, |expected| expected.clamp(1, PAGE));
         loop {
-            let span = Span {
-                from: &from,
-                to: to.as_deref(),
-            };
+            let span = Span::new(&from, to.as_deref());
             if to.as_deref().is_some_and(|to| *from >= *to) {
                 return Ok(());
             }
             let (page, next) = match way {
-                Way::Up => look.page(self.key, self.held, span, limit)?,
-                Way::Down => look.page_back(self.key, self.held, span, limit)?,
+                Way::Up => reader.page(self.key, self.held, span, limit)?,
+                Way::Down => reader.page_back(self.key, self.held, span, limit)?,
             };
             if page
                 .iter()
@@ -243,10 +240,7 @@ impl<'k> Opened<'k> {
         way: Way,
     ) -> Result<Entries, Fault> {
         let (from, to) = (from.max(self.log.first).name(), until.next().map(Id::name));
-        let span = Span {
-            from: &from,
-            to: to.as_ref().map(|to| &to[..]),
-        };
+        let span = Span::new(&from, to.as_ref().map(|to| &to[..]));
         Ok(match way {
             Way::Up => Box::new(view.scroll(self.key, self.held, Kind::Stream.tag(), span)?),
             Way::Down => {
@@ -256,8 +250,12 @@ impl<'k> Opened<'k> {
     }
 
     /// A group, if it is there.
-    pub fn group(&self, look: &mut impl Look, name: &[u8]) -> Result<Option<ConsumerGroup>, Fault> {
-        let sides = self.sides(look, &group_row(name), ConsumerGroup::read)?;
+    pub fn group(
+        &self,
+        reader: &mut impl ReadKeys,
+        name: &[u8],
+    ) -> Result<Option<ConsumerGroup>, Fault> {
+        let sides = self.sides(reader, &group_row(name), ConsumerGroup::read)?;
         let joined = || ConsumerGroup {
             name: Bytes::copy_from_slice(name),
             ..ConsumerGroup::join(&sides, None)
@@ -276,8 +274,8 @@ impl<'k> Opened<'k> {
     }
 
     /// Every group by name.
-    pub fn groups(&self, look: &mut impl Look) -> Result<Vec<ConsumerGroup>, Fault> {
-        let groups = self.groups_by_side(look)?.into_iter();
+    pub fn groups(&self, reader: &mut impl ReadKeys) -> Result<Vec<ConsumerGroup>, Fault> {
+        let groups = self.groups_by_side(reader)?.into_iter();
         Ok(groups
             .map(|(name, sides)| ConsumerGroup {
                 name,
@@ -288,12 +286,12 @@ impl<'k> Opened<'k> {
 
     fn groups_by_side(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
     ) -> Result<Vec<(Bytes, Sides<ConsumerGroup>)>, Fault> {
-        let now = look.now();
+        let now = reader.now();
         let mut groups = Vec::new();
         self.beside(
-            look,
+            reader,
             Tag::STREAM_SIDE,
             &group_row(b""),
             Id::MIN,
@@ -327,12 +325,12 @@ impl<'k> Opened<'k> {
     /// A consumer of a group, if it is there.
     pub fn consumer(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
         name: &[u8],
     ) -> Result<Option<Consumer>, Fault> {
         let sides = self.sides(
-            look,
+            reader,
             &[&consumer_rows(&group.name)[..], name].concat(),
             Consumer::read,
         )?;
@@ -380,13 +378,13 @@ impl<'k> Opened<'k> {
     /// A group's consumers by name.
     pub fn consumers(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
     ) -> Result<Vec<(Bytes, Consumer)>, Fault> {
-        let now = look.now();
+        let now = reader.now();
         let mut consumers = Vec::new();
         self.beside(
-            look,
+            reader,
             Tag::STREAM_SIDE,
             &consumer_rows(&group.name),
             Id::MIN,
@@ -404,17 +402,17 @@ impl<'k> Opened<'k> {
     /// A pending entry, if it is one.
     pub fn pending(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
         id: Id,
     ) -> Result<Option<PendingEntry>, Fault> {
-        let row = look.beside(
+        let row = reader.beside(
             self.key,
             self.held,
             Tag::STREAM_SIDE,
             &pending_row(&group.name, id),
         )?;
-        row.map(|row| pending_of(&row, look.now())).transpose()
+        row.map(|row| pending_of(&row, reader.now())).transpose()
     }
 
     /// Writes a pending entry.
@@ -444,8 +442,12 @@ impl<'k> Opened<'k> {
     }
 
     /// The first pending entry of a group; the last id there is if there is none.
-    pub fn first_pending(&self, look: &mut impl Look, group: &ConsumerGroup) -> Result<Id, Fault> {
-        let page = PendingPages::new(group, None, Id::MIN, 1).next(look, self)?;
+    pub fn first_pending(
+        &self,
+        reader: &mut impl ReadKeys,
+        group: &ConsumerGroup,
+    ) -> Result<Id, Fault> {
+        let page = PendingPages::new(group, None, Id::MIN, 1).next(reader, self)?;
         Ok(page
             .and_then(|page| page.first().map(|(id, _)| *id))
             .unwrap_or(Id::MAX))
@@ -454,10 +456,10 @@ impl<'k> Opened<'k> {
     /// The first and the last pending entry of a group; none if there is none.
     pub fn pending_ends(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
     ) -> Result<Option<(Id, Id)>, Fault> {
-        let first = self.first_pending(look, group)?;
+        let first = self.first_pending(reader, group)?;
         if first == Id::MAX {
             return Ok(None);
         }
@@ -466,11 +468,9 @@ impl<'k> Opened<'k> {
             Some(Bytes::from(behind(&pending_rows(&group.name)))),
         );
         while let Some(end) = to {
-            let span = Span {
-                from: &from,
-                to: Some(&end),
-            };
-            let (page, next) = look.page_back_of(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
+            let span = Span::new(&from, Some(&end));
+            let (page, next) =
+                reader.page_back_of(self.key, self.held, Tag::STREAM_SIDE, span, 1)?;
             if let Some(last) = page.first() {
                 return Ok(Some((first, Id::of_name(&last.name))));
             }
@@ -499,7 +499,7 @@ impl<'k> Opened<'k> {
     /// Calls `each` with what a consumer has, from `from` on, until it breaks.
     fn owned(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
         consumer: &[u8],
         from: Id,
@@ -507,9 +507,9 @@ impl<'k> Opened<'k> {
     ) -> Result<(), Fault> {
         // The index has released entries under the empty name too.
         if consumer.is_empty() {
-            let now = look.now();
+            let now = reader.now();
             return self.beside(
-                look,
+                reader,
                 Tag::STREAM_SIDE,
                 &pending_rows(&group.name),
                 from,
@@ -526,7 +526,7 @@ impl<'k> Opened<'k> {
             );
         }
         let rows = owned_rows(&group.name, consumer);
-        self.beside(look, Tag::STREAM_PENDING, &rows, from, |name, _| {
+        self.beside(reader, Tag::STREAM_PENDING, &rows, from, |name, _| {
             Ok(each(Id::of_name(&name)))
         })
     }
@@ -534,12 +534,12 @@ impl<'k> Opened<'k> {
     /// How many entries a consumer has.
     pub fn count_owned(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
         consumer: &[u8],
     ) -> Result<u64, Fault> {
         let mut count = 0;
-        self.owned(look, group, consumer, group.pending_from, |_| {
+        self.owned(reader, group, consumer, group.pending_from, |_| {
             count += 1;
             ControlFlow::Continue(())
         })?;
@@ -549,12 +549,12 @@ impl<'k> Opened<'k> {
     /// How many pending entries of a group have no consumer.
     pub fn count_released(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         group: &ConsumerGroup,
     ) -> Result<u64, Fault> {
         let (mut count, rows) = (0u64, owned_rows(&group.name, b""));
         self.beside(
-            look,
+            reader,
             Tag::STREAM_PENDING,
             &rows,
             group.pending_from,
@@ -563,17 +563,21 @@ impl<'k> Opened<'k> {
                 Ok(ControlFlow::Continue(()))
             },
         )?;
-        if count > 0 && self.consumer(look, group, b"")?.is_some() {
-            count = count.saturating_sub(self.count_owned(look, group, b"")?);
+        if count > 0 && self.consumer(reader, group, b"")?.is_some() {
+            count = count.saturating_sub(self.count_owned(reader, group, b"")?);
         }
         Ok(count)
     }
 
     /// How many entries are pending in a group.
-    pub fn count_pending(&self, look: &mut impl Look, group: &ConsumerGroup) -> Result<u64, Fault> {
+    pub fn count_pending(
+        &self,
+        reader: &mut impl ReadKeys,
+        group: &ConsumerGroup,
+    ) -> Result<u64, Fault> {
         let mut count = 0;
         self.beside(
-            look,
+            reader,
             Tag::STREAM_SIDE,
             &pending_rows(&group.name),
             group.pending_from,
@@ -589,7 +593,7 @@ impl<'k> Opened<'k> {
     /// where to begin among those that end with an id.
     pub(super) fn beside(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         tag: Tag,
         begin: &[u8],
         from: Id,
@@ -602,16 +606,8 @@ impl<'k> Opened<'k> {
         };
         let (mut from, to) = (Some(Bytes::from(first)), behind(begin));
         while let Some(first) = from {
-            let (page, next) = look.page_of(
-                self.key,
-                self.held,
-                tag,
-                Span {
-                    from: &first,
-                    to: Some(&to),
-                },
-                PAGE,
-            )?;
+            let (page, next) =
+                reader.page_of(self.key, self.held, tag, Span::new(&first, Some(&to)), PAGE)?;
             for row in &page {
                 if each(row.name.slice(begin.len()..), row)?.is_break() {
                     return Ok(());
@@ -624,12 +620,12 @@ impl<'k> Opened<'k> {
 
     pub(super) fn sides<T>(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         name: &[u8],
         read: impl Fn(&mut Reader) -> Decoded<T>,
     ) -> Result<Sides<T>, Fault> {
-        let row = look.beside(self.key, self.held, Tag::STREAM_SIDE, name)?;
-        row.map_or(Ok(Sides::new()), |row| sides_of(&row, look.now(), read))
+        let row = reader.beside(self.key, self.held, Tag::STREAM_SIDE, name)?;
+        row.map_or(Ok(Sides::new()), |row| sides_of(&row, reader.now(), read))
     }
 }
 
@@ -661,7 +657,7 @@ impl<'a> PendingPages<'a> {
     /// The next page; none at the end.
     pub fn next(
         &mut self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         stream: &Opened,
     ) -> Result<Option<Vec<(Id, PendingEntry)>>, Fault> {
         let Some(from) = self.next else {
@@ -669,10 +665,10 @@ impl<'a> PendingPages<'a> {
         };
         let mut page = Vec::new();
         let size = self.size;
-        let now = look.now();
+        let now = reader.now();
         match self.consumer {
             None => stream.beside(
-                look,
+                reader,
                 Tag::STREAM_SIDE,
                 &pending_rows(&self.group.name),
                 from,
@@ -687,7 +683,7 @@ impl<'a> PendingPages<'a> {
             )?,
             Some(consumer) => {
                 let mut owned = Vec::new();
-                stream.owned(look, self.group, consumer, from, |id| {
+                stream.owned(reader, self.group, consumer, from, |id| {
                     owned.push(id);
                     if owned.len() == size {
                         ControlFlow::Break(())
@@ -698,7 +694,7 @@ impl<'a> PendingPages<'a> {
                 for id in owned {
                     page.extend(
                         stream
-                            .pending(look, self.group, id)?
+                            .pending(reader, self.group, id)?
                             .map(|pending| (id, pending)),
                     );
                 }

@@ -350,7 +350,7 @@ fn least_idle(call: &Call) -> Result<i64, CommandError> {
 }
 
 /// How many pending entries an XAUTOCLAIM looks at for each that it may return.
-const LOOKED_AT: u64 = 10;
+const EXAMINED_PER_CLAIM: u64 = 10;
 
 pub(super) fn xautoclaim(call: &Call, draft: &mut Draft) -> Answer {
     let consumer = call.arg(3);
@@ -404,15 +404,15 @@ impl Taking<'_> {
         from: Id,
         count: u64,
     ) -> Result<Id, Fault> {
-        let mut looked_at = 0;
+        let mut examined = 0;
         let mut left = count;
         let mut pages = PendingPages::new(self.group, None, from, count);
         while let Some(page) = pages.next(draft, stream)? {
             for (id, pending) in page {
-                if left == 0 || looked_at == count.saturating_mul(LOOKED_AT) {
+                if left == 0 || examined == count.saturating_mul(EXAMINED_PER_CLAIM) {
                     return Ok(id);
                 }
-                looked_at += 1;
+                examined += 1;
                 left -= u64::from(self.take_one(draft, stream, id, pending)?);
             }
         }

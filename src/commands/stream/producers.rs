@@ -25,7 +25,7 @@ use crate::base::kind::Tag;
 use crate::base::stream_settings::IdempotencyWindow;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
-use crate::model::{Draft, Element, Fault, Look, Span};
+use crate::model::{Draft, Element, Fault, ReadKeys, Span};
 use crate::resp::Reply;
 
 /// How many queues each new producer sweeps. More than one, so that abandoned queues go faster than they come.
@@ -47,23 +47,28 @@ pub(super) struct Totals {
 }
 
 impl<'s> Producers<'s> {
-    pub fn of(look: &mut impl Look, stream: &'s Opened<'s>) -> Result<Self, Fault> {
+    pub fn of(reader: &mut impl ReadKeys, stream: &'s Opened<'s>) -> Result<Self, Fault> {
         Ok(Producers {
             stream,
-            window: read_row(look, stream, &[WINDOW_ROW], window_of)?.unwrap_or_default(),
-            totals: read_row(look, stream, &[TOTALS_ROW], totals_of)?.unwrap_or_default(),
+            window: read_row(reader, stream, &[WINDOW_ROW], window_of)?.unwrap_or_default(),
+            totals: read_row(reader, stream, &[TOTALS_ROW], totals_of)?.unwrap_or_default(),
         })
     }
 
     /// The entry that a producer has added under this name, if it is within the window.
     pub fn find(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         producer: &[u8],
         name: &[u8],
     ) -> Result<Option<Id>, Fault> {
-        let id = read_row(look, self.stream, &message_row(producer, name), message_of)?;
-        Ok(id.filter(|id| is_recent(*id, self.window, look.now())))
+        let id = read_row(
+            reader,
+            self.stream,
+            &message_row(producer, name),
+            message_of,
+        )?;
+        Ok(id.filter(|id| is_recent(*id, self.window, reader.now())))
     }
 
     /// Remembers a message that [`Producers::find`] does not know.
@@ -101,10 +106,14 @@ impl<'s> Producers<'s> {
     }
 
     /// How many producers have messages within the window, and how many such messages there are.
-    pub fn count(&self, look: &mut impl Look) -> Result<(u64, u64), Fault> {
-        let (mut producers, mut messages, now) = (BTreeSet::new(), 0, look.now());
-        self.stream
-            .beside(look, Tag::STREAM_SIDE, &[MESSAGE_ROW], Id::MIN, |_, row| {
+    pub fn count(&self, reader: &mut impl ReadKeys) -> Result<(u64, u64), Fault> {
+        let (mut producers, mut messages, now) = (BTreeSet::new(), 0, reader.now());
+        self.stream.beside(
+            reader,
+            Tag::STREAM_SIDE,
+            &[MESSAGE_ROW],
+            Id::MIN,
+            |_, row| {
                 if let SideRow::Message { producer, .. } = SideRow::parse(&row.name)?
                     && is_recent(message_of(row, now)?, self.window, now)
                 {
@@ -112,7 +121,8 @@ impl<'s> Producers<'s> {
                     messages += 1;
                 }
                 Ok(ControlFlow::Continue(()))
-            })?;
+            },
+        )?;
         Ok((producers.len() as u64, messages))
     }
 
@@ -175,10 +185,7 @@ impl<'s> Producers<'s> {
     /// Removes the expired messages of the next few producers.
     fn sweep(&mut self, draft: &mut Draft) -> Result<(), Fault> {
         let from = queue_row(&self.totals.sweep_from);
-        let span = Span {
-            from: &from,
-            to: Some(&[QUEUE_ROW + 1]),
-        };
+        let span = Span::new(&from, Some(&[QUEUE_ROW + 1]));
         let (rows, next) = draft.page_of(
             self.stream.key,
             self.stream.held,
@@ -233,13 +240,13 @@ fn message_row(producer: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 fn read_row<T>(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     stream: &Opened,
     name: &[u8],
     decode: fn(&Element, u64) -> Result<T, Fault>,
 ) -> Result<Option<T>, Fault> {
-    let row = look.beside(stream.key, stream.held, Tag::STREAM_SIDE, name)?;
-    row.map(|row| decode(&row, look.now())).transpose()
+    let row = reader.beside(stream.key, stream.held, Tag::STREAM_SIDE, name)?;
+    row.map(|row| decode(&row, reader.now())).transpose()
 }
 
 fn pair(first: u64, second: u64) -> Vec<u8> {

@@ -394,7 +394,7 @@ impl Reader<'_, '_> {
                 .iter()
                 .try_for_each(|id| stream.put_pending(draft, &group, *id, &pending))?;
             group.hold(given.first().copied().unwrap_or(Id::MAX));
-            if group.is_to_look(given.len()) {
+            if group.is_recheck_due(given.len()) {
                 (group.pending_from, group.since) = (stream.first_pending(draft, &group)?, 0);
             }
         }

@@ -4,13 +4,12 @@ use std::ops::Range;
 
 use super::{kept, reply_with};
 use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, TOO_LONG};
 use crate::model::{Draft, View};
-use crate::resp::Reply;
 
 pub(super) fn strlen(call: &Call, view: &mut View) -> Answer {
-    Ok(length(
+    Ok(int_reply(
         view.string(call.arg(1))?.map_or(0, |text| text.len()),
     ))
 }
@@ -47,7 +46,7 @@ pub(super) fn append(call: &Call, draft: &mut Draft) -> Answer {
     let (key, added) = (call.arg(1), call.arg(2));
     let old = draft.string(key)?.map_or(0, |text| text.len());
     allowed_length(old, added.len())?;
-    Ok(length(draft.write_into(key, &[(old, kept(added))])?))
+    Ok(int_reply(draft.write_into(key, &[(old, kept(added))])?))
 }
 
 pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
@@ -56,20 +55,16 @@ pub(super) fn setrange(call: &Call, draft: &mut Draft) -> Answer {
     let old = draft.string(key)?.unwrap_or_default();
     // Nothing to write: not even an absent key comes into being.
     if value.is_empty() {
-        return Ok(length(old.len()));
+        return Ok(int_reply(old.len()));
     }
     allowed_length(offset, value.len())?;
-    Ok(length(draft.write_into(key, &[(offset, kept(value))])?))
+    Ok(int_reply(draft.write_into(key, &[(offset, kept(value))])?))
 }
 
 fn allowed_length(have: usize, more: usize) -> Result<usize, CommandError> {
     have.checked_add(more)
         .filter(|len| *len <= MAX_STRING_BYTES)
         .ok_or(TOO_LONG.into())
-}
-
-fn length(len: usize) -> Reply {
-    Reply::Int(i64::try_from(len).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use crate::base::headroom::HEADROOM;
 use crate::base::limits::MAX_STRING_BYTES;
-use crate::commands::core::call::Call;
+use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::model::{Fault, View};
 use crate::resp::Reply;
@@ -19,7 +19,7 @@ pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
     let options = Options::parse(call)?;
     let table = Table::of(&one, &other)?;
     if options.len {
-        return Ok(number(table.longest()));
+        return Ok(int_reply(table.longest()));
     }
     let matches = table.matches(&one, &other);
     if options.idx {
@@ -31,7 +31,7 @@ pub(super) fn lcs(call: &Call, view: &mut View) -> Answer {
             .collect();
         return Ok(Reply::map([
             ("matches", Reply::Array(shown)),
-            ("len", number(table.longest())),
+            ("len", int_reply(table.longest())),
         ]));
     }
     // The walk goes backwards.
@@ -85,11 +85,14 @@ struct Match {
 impl Match {
     fn reply(&self, with_len: bool) -> Reply {
         let range = |start: usize| {
-            Reply::array([number(start), number((start + self.len).saturating_sub(1))])
+            Reply::array([
+                int_reply(start),
+                int_reply((start + self.len).saturating_sub(1)),
+            ])
         };
         let mut parts = vec![range(self.one), range(self.other)];
         if with_len {
-            parts.push(number(self.len));
+            parts.push(int_reply(self.len));
         }
         Reply::Array(parts)
     }
@@ -177,8 +180,4 @@ fn zeros(one: usize, other: usize) -> Result<Vec<u32>, CommandError> {
         .map_err(|_| "ERR Insufficient memory, failed allocating transient memory for LCS")?;
     zeros.resize(cells, 0);
     Ok(zeros)
-}
-
-fn number(value: usize) -> Reply {
-    Reply::Int(i64::try_from(value).unwrap_or(i64::MAX))
 }

@@ -18,7 +18,7 @@ use super::core::across::KeyByKey;
 use super::core::call::Call;
 use super::core::errors::{Answer, CommandError};
 use super::core::notify::Events;
-use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, Spec};
+use super::core::spec::{Combine, Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, WriteFn};
 use super::core::syntax::ArgumentKind;
 use crate::base::num::add_decimal;
 use crate::causality::Text;
@@ -30,7 +30,7 @@ use crate::resp::{Long, Reply, ReplyShape};
 
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
-    read("GET", "key", get).doc("Returns the string at a key.", "1.0.0", "O(1)").arity(2).flags(Flags::FAST),
+    read("GET", "key", get).doc("Returns the string at a key.", "1.0.0", "O(1)").flags(Flags::FAST),
     write(
         "SET",
         "key value [NX | XX | IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest] [GET] \
@@ -38,38 +38,32 @@ pub const TABLE: &[Spec] = &[
         set::set,
     )
     .doc("Writes a string in place of whatever the key held; creates the key if need be.", "1.0.0", "O(1)")
-    .arity(-3)
     .flags(Flags::DENYOOM)
     .access(&[&["RW", "access", "update", "variable_flags"]])
     .events(Events::Writes("set"))
     .access_of_call(access_of_set),
     write("SETNX", "key value", set::setnx)
         .doc("Writes a string unless the key exists.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["OW", "insert"]])
         .events(Events::Writes("set")),
     write("SETEX", "key seconds value", set::setex)
         .doc("Writes a string that expires after so many seconds.", "2.0.0", "O(1)")
-        .arity(4)
         .flags(Flags::DENYOOM)
         .access(&[&["OW", "update"]])
         .events(Events::Writes("set")),
     write("PSETEX", "key milliseconds value", set::psetex)
         .doc("Writes a string that expires after so many milliseconds.", "2.6.0", "O(1)")
-        .arity(4)
         .flags(Flags::DENYOOM)
         .access(&[&["OW", "update"]])
         .events(Events::Writes("set")),
     write("GETSET", "key value", set::getset)
         .doc("Writes a string and returns the one before it.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .events(Events::Writes("set")),
     write("GETDEL", "key", set::getdel)
         .doc("Returns the string at a key and deletes the key.", "6.2.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RW", "access", "delete"]])
         .events(Events::Writes("getdel")),
@@ -79,18 +73,15 @@ pub const TABLE: &[Spec] = &[
         set::getex,
     )
     .doc("Returns the string at a key and changes when the key expires.", "6.2.0", "O(1)")
-    .arity(-2)
     .flags(Flags::FAST)
     .events(Events::Expiry),
     read("MGET", "key [key ...]", mget)
         .doc("Returns the strings at several keys.", "1.0.0", "O(N), N the number of keys")
-        .arity(-2)
         .flags(Flags::FAST)
         .keys(Keys::ALL)
         .split(Combine::Interleave),
     write("MSET", "key value [key value ...]", mset)
         .doc("Writes strings to several keys.", "1.0.1", "O(N), N the number of keys")
-        .arity(-3)
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
         .split(Combine::AllOk)
@@ -98,7 +89,6 @@ pub const TABLE: &[Spec] = &[
         .events(Events::Writes("set")),
     write("MSETNX", "key value [key value ...]", msetnx)
         .doc("Writes strings to several keys unless any of them exists.", "1.0.1", "O(N), N the number of keys")
-        .arity(-3)
         .flags(Flags::DENYOOM)
         .keys(Keys::PAIRS)
         .access(&[&["OW", "insert"]])
@@ -111,8 +101,7 @@ pub const TABLE: &[Spec] = &[
         set::msetex,
     )
     .doc("Writes strings to several keys, with one expiry.", "8.4.0", "O(N), N the number of keys")
-    .arity(-4)
-    .flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS))
+    .flags(Flags::DENYOOM)
     .keys(Keys::Found(set::keys_of_msetex, &[KeySearch::Counted(1, 2)]))
     .access(&[&["OW", "update"]])
     .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
@@ -120,30 +109,25 @@ pub const TABLE: &[Spec] = &[
     .key_by_key(KeyByKey::SetAllExpiring),
     write("DELEX", "key [IFEQ ifeq-value | IFNE ifne-value | IFDEQ ifdeq-digest | IFDNE ifdne-digest]", compare::delex)
         .doc("Deletes a key, if its string or digest compares as asked.", "8.4.0", "O(N), N the length compared")
-        .arity(-2)
         .flags(Flags::FAST)
         .access(&[&["RW", "delete", "variable_flags"]])
         .events(Events::Writes("del"))
         .access_of_call(compare::access_of_delex),
     write("DELIFEQ", "key value", compare::delifeq)
         .doc("Deletes a key that holds this string, as in Valkey.", "9.0.0", "O(N), N the length compared")
-        .arity(3)
         .flags(Flags::FAST)
         .access(&[&["RM", "delete"]])
         .events(Events::Writes("del")),
     read("DIGEST", "key", compare::digest)
         .doc("Returns the XXH3 hash of a string.", "8.4.0", "O(N), N the length")
-        .arity(2)
         .flags(Flags::FAST),
     write("APPEND", "key value", edit::append)
         .doc("Adds to the end of a string; creates the key if need be.", "2.0.0", "O(N), N the new length")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "insert"]])
         .events(Events::Writes("append")),
     read("STRLEN", "key", edit::strlen)
         .doc("Returns the length of a string in bytes.", "2.2.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     write("SETRANGE", "key offset value", edit::setrange)
@@ -152,38 +136,31 @@ pub const TABLE: &[Spec] = &[
             "2.2.0",
             "O(N), N the new length",
         )
-        .arity(4)
         .flags(Flags::DENYOOM)
         .access(&[&["RW", "update"]])
         .events(Events::Writes("setrange")),
-    read("GETRANGE", "key start end", edit::getrange).doc("Returns a part of a string.", "2.4.0", "O(1)").arity(4),
+    read("GETRANGE", "key start end", edit::getrange).doc("Returns a part of a string.", "2.4.0", "O(1)"),
     read("SUBSTR", "key start end", edit::getrange)
         .doc("Returns a part of a string: the former name of GETRANGE.", "1.0.0", "O(1)")
-        .arity(4)
         .deprecated("2.0.0", "`GETRANGE`"),
     write("INCR", "key", |call, draft| add(call, draft, 1))
         .doc("Adds one to the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECR", "key", |call, draft| add(call, draft, -1))
         .doc("Takes one from the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
-        .arity(2)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBY", "key increment", incrby)
         .doc("Adds to the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("DECRBY", "key decrement", decrby)
         .doc("Takes from the integer at a key, 0 if there is none.", "1.0.0", "O(1)")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrby")),
     write("INCRBYFLOAT", "key increment", incrbyfloat)
         .doc("Adds to the number at a key, 0 if there is none; concurrent ones become siblings.", "2.6.0", "O(1)")
-        .arity(3)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Writes("incrbyfloat"))
         .argument_kinds(&[("increment", ArgumentKind::Double)]),
@@ -194,7 +171,6 @@ pub const TABLE: &[Spec] = &[
         increx::increx,
     )
     .doc("Adds to a number within bounds, and sets its expiry.", "8.8.0", "O(1)")
-    .arity(-2)
     .flags(Flags::DENYOOM.and(Flags::FAST))
     .events(Events::Amends(increx::event)),
     read("LCS", "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]", lcs::lcs)
@@ -203,8 +179,7 @@ pub const TABLE: &[Spec] = &[
             "7.0.0",
             "O(N*M), N and M the lengths of the strings",
         )
-        .arity(-3)
-        .keys(Keys::Range { first: 1, last: 2, step: 1 }),
+        .keys(Keys::between(1, 2)),
 ];
 
 /// Copies an argument that will be stored, so that it does not keep the request buffer alive. A
@@ -218,19 +193,11 @@ pub(super) fn kept(arg: &Bytes) -> Bytes {
     }
 }
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::String, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::String, Handler::Write(run)).keys(Keys::FIRST)
 }
 

@@ -17,7 +17,6 @@ pub const TABLE: &[Spec] = &[Spec::new("DYNAMO", "", Group::Dynamo, Handler::Con
         SINCE,
         "Depends on the subcommand",
     )
-    .arity(-2)
     .children(SUBCOMMANDS)];
 
 const SUBCOMMANDS: &[Spec] = &[
@@ -61,11 +60,7 @@ pub const DOTTED: &[Spec] = &[
 const fn dotted(mut spec: Spec, name: &'static str) -> Spec {
     spec.name = name;
     spec.container = "";
-    spec.arity = if spec.arity < 0 {
-        spec.arity + 1
-    } else {
-        spec.arity - 1
-    };
+    spec.arity -= spec.arity.signum();
     if let Keys::Range { .. } = spec.keys {
         spec.keys = Keys::FIRST;
     }

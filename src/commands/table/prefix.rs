@@ -7,7 +7,7 @@ use crate::commands::core::call::Call;
 use crate::commands::core::errors::CommandError;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::session::Quorum;
-use crate::commands::core::spec::{Flags, Handler, KeySearch, Keys, PrefixOptions, Spec};
+use crate::commands::core::spec::{Handler, KeySearch, Keys, PrefixOptions, Spec};
 use crate::commands::dynamo::{SINCE, first, sub, take_quorum};
 
 pub(super) const WITH: Spec = sub(
@@ -20,8 +20,6 @@ pub(super) const WITH: Spec = sub(
     SINCE,
     "As the command that follows",
 )
-.arity(-3)
-.flags(Flags::MOVABLEKEYS)
 .keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]));
 pub(super) const TRACE: Spec = sub(
     "TRACE",
@@ -33,8 +31,6 @@ pub(super) const TRACE: Spec = sub(
     SINCE,
     "As the command that follows",
 )
-.arity(-3)
-.flags(Flags::MOVABLEKEYS)
 .keys(Keys::Found(keys_of_inner, &[KeySearch::Unknown]))
 .mark(Mark::Traces);
 

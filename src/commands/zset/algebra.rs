@@ -11,8 +11,8 @@ use crate::causality::score::add;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
-use crate::model::look::{HeldKind, PAGE, Span};
-use crate::model::{Draft, Element, Fault, Look, View, name};
+use crate::model::read_keys::{HeldKind, PAGE, Span};
+use crate::model::{Draft, Element, Fault, ReadKeys, View, name};
 use crate::resp::Reply;
 
 /// What becomes of the scores of a member that several have.
@@ -71,21 +71,25 @@ impl Input<'_> {
     }
 
     /// A member's score with the weight, if it is there.
-    fn weighted(&self, look: &mut impl Look, name: &[u8]) -> Result<Option<f64>, Fault> {
-        let (Some(held), now) = (self.held, look.now()) else {
+    fn weighted(&self, reader: &mut impl ReadKeys, name: &[u8]) -> Result<Option<f64>, Fault> {
+        let (Some(held), now) = (self.held, reader.now()) else {
             return Ok(None);
         };
-        Ok(look
+        Ok(reader
             .element(self.key, held, name)?
             .map(|element| self.weight * self.score_of(&element, now)))
     }
 
     /// Calls `each` with all members and their scores, not weighted.
-    fn each(&self, look: &mut impl Look, mut each: impl FnMut(&Element, f64)) -> Result<(), Fault> {
-        let (Some(held), now) = (self.held, look.now()) else {
+    fn each(
+        &self,
+        reader: &mut impl ReadKeys,
+        mut each: impl FnMut(&Element, f64),
+    ) -> Result<(), Fault> {
+        let (Some(held), now) = (self.held, reader.now()) else {
             return Ok(());
         };
-        look.each(self.key, held, |element| {
+        reader.each(self.key, held, |element| {
             each(&element, self.score_of(&element, now));
             Ok(())
         })
@@ -118,7 +122,7 @@ impl<'a> Asked<'a> {
         at: usize,
         operation: Operation,
         answers: Answers,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
     ) -> Result<Asked<'a>, CommandError> {
         let count = call.int(at)?;
         let Some(count) = usize::try_from(count).ok().filter(|count| *count > 0) else {
@@ -134,7 +138,7 @@ impl<'a> Asked<'a> {
         for key in keys {
             inputs.push(Input {
                 key,
-                held: open(look, key)?,
+                held: open(reader, key)?,
                 weight: 1.0,
                 ignores_scores: false,
             });
@@ -179,7 +183,7 @@ impl<'a> Asked<'a> {
 
     fn combine(
         mut self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         operation: Operation,
     ) -> Result<Vec<Scored>, CommandError> {
         if operation != Operation::Diff {
@@ -187,18 +191,18 @@ impl<'a> Asked<'a> {
             self.inputs.sort_by_key(Input::count);
         }
         let mut found = match operation {
-            Operation::Union => self.union(look)?,
-            Operation::Inter => self.inter(look)?,
-            Operation::Diff => self.diff(look)?,
+            Operation::Union => self.union(reader)?,
+            Operation::Inter => self.inter(reader)?,
+            Operation::Diff => self.diff(reader)?,
         };
         found.sort_by(Scored::order);
         Ok(found)
     }
 
-    fn union(&self, look: &mut impl Look) -> Result<Vec<Scored>, Fault> {
+    fn union(&self, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, Fault> {
         let mut scores: HashMap<Bytes, f64> = HashMap::new();
         for input in &self.inputs {
-            input.each(look, |element, score| {
+            input.each(reader, |element, score| {
                 let score = number(input.weight * score);
                 let known = scores.entry(element.name.clone());
                 known
@@ -215,7 +219,7 @@ impl<'a> Asked<'a> {
             .collect())
     }
 
-    fn inter(&self, look: &mut impl Look) -> Result<Vec<Scored>, Fault> {
+    fn inter(&self, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, Fault> {
         let Some((first, others)) = self.inputs.split_first() else {
             return Ok(Vec::new());
         };
@@ -226,16 +230,13 @@ impl<'a> Asked<'a> {
         let mut from = Some(Bytes::new());
         // A page at a time, so that a limit ends the reading.
         while let Some(at) = from {
-            let span = Span {
-                from: &at,
-                to: None,
-            };
-            let (elements, next) = look.page(first.key, held, span, PAGE)?;
+            let span = Span::new(&at, None);
+            let (elements, next) = reader.page(first.key, held, span, PAGE)?;
             from = next;
             'members: for element in elements {
-                let mut score = number(first.weight * first.score_of(&element, look.now()));
+                let mut score = number(first.weight * first.score_of(&element, reader.now()));
                 for other in others {
-                    let Some(more) = other.weighted(look, &element.name)? else {
+                    let Some(more) = other.weighted(reader, &element.name)? else {
                         continue 'members;
                     };
                     score = self.aggregate.of(score, more);
@@ -252,18 +253,18 @@ impl<'a> Asked<'a> {
         Ok(found)
     }
 
-    fn diff(&self, look: &mut impl Look) -> Result<Vec<Scored>, Fault> {
+    fn diff(&self, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, Fault> {
         let Some((first, others)) = self.inputs.split_first() else {
             return Ok(Vec::new());
         };
         let mut left: Vec<(Bytes, f64)> = Vec::new();
-        first.each(look, |element, score| {
+        first.each(reader, |element, score| {
             left.push((element.name.clone(), score))
         })?;
         let mut found = Vec::new();
         'members: for (name, score) in left {
             for other in others {
-                if other.weighted(look, &name)?.is_some() {
+                if other.weighted(reader, &name)?.is_some() {
                     continue 'members;
                 }
             }
@@ -296,8 +297,8 @@ fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
 }
 
 /// What a key holds, if it is a set of either kind.
-fn open(look: &mut impl Look, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
-    let holds = look.holds(key)?;
+fn open(reader: &mut impl ReadKeys, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
+    let holds = reader.holds(key)?;
     match holds.kind() {
         None => Ok(None),
         Some(kind @ (Kind::Set | Kind::Zset)) => Ok(holds.part(kind)),
@@ -331,13 +332,13 @@ pub fn zintercard(call: &Call, view: &mut View) -> Answer {
 }
 
 /// What ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE write.
-pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, CommandError> {
+pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
     let operation = match call.spec.name {
         "ZUNIONSTORE" => Operation::Union,
         "ZINTERSTORE" => Operation::Inter,
         _ => Operation::Diff,
     };
-    Asked::parse(call, 2, operation, Answers::Stored, look)?.combine(look, operation)
+    Asked::parse(call, 2, operation, Answers::Stored, reader)?.combine(reader, operation)
 }
 
 pub fn store(call: &Call, draft: &mut Draft) -> Answer {

@@ -7,21 +7,21 @@ use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
 pub use crate::commands::elements::scored::{Scored, place_at, score_of};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::look::{HeldKind, NEAR, PAGE, Span};
+use crate::model::read_keys::{HeldKind, NEAR, PAGE, Span};
 use crate::model::score::to_value;
-use crate::model::{Draft, Element, Fault, Look, Ttl, View};
+use crate::model::{Draft, Element, Fault, ReadKeys, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// The score of a member of what was opened.
 pub fn score(
-    look: &mut impl Look,
+    reader: &mut impl ReadKeys,
     key: &[u8],
     held: Option<HeldKind>,
     member: &[u8],
 ) -> Result<Option<f64>, Fault> {
     let Some(held) = held else { return Ok(None) };
-    let now = look.now();
-    Ok(look
+    let now = reader.now();
+    Ok(reader
         .element(key, held, &name_of(member))?
         .map(|element| score_of(&element, now)))
 }
@@ -59,26 +59,23 @@ impl RankWindow {
     /// The members, in the order that was asked for.
     pub fn read(
         mut self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         key: &[u8],
         held: HeldKind,
     ) -> Result<Vec<Scored>, Fault> {
         let mut found = Vec::new();
         let is_empty = self.take == 0 || self.to.as_ref().is_some_and(|to| *to <= self.from);
-        if is_empty || !self.jump(look, key, held)? {
+        if is_empty || !self.jump(reader, key, held)? {
             return Ok(found);
         }
         loop {
             let wanted = self.skip.saturating_add(self.take - found.len() as u64);
             let limit = usize::try_from(wanted).unwrap_or(PAGE).clamp(1, PAGE);
-            let span = Span {
-                from: &self.from,
-                to: self.to.as_deref(),
-            };
+            let span = Span::new(&self.from, self.to.as_deref());
             let (page, next) = if self.back {
-                look.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?
+                reader.page_back_of(key, held, Tag::ZSET_INDEX, span, limit)?
             } else {
-                look.page_of(key, held, Tag::ZSET_INDEX, span, limit)?
+                reader.page_of(key, held, Tag::ZSET_INDEX, span, limit)?
             };
             let skipped = self.skip.min(page.len() as u64);
             self.skip -= skipped;
@@ -147,10 +144,7 @@ impl RankWindow {
 
     /// The members' index rows as they are now, whatever is written while they are read.
     fn scroll(&self, view: &mut View, key: &[u8], held: HeldKind) -> Result<Elements, Fault> {
-        let span = Span {
-            from: &self.from,
-            to: self.to.as_deref(),
-        };
+        let span = Span::new(&self.from, self.to.as_deref());
         let rows: Elements = if self.back {
             Box::new(view.scroll_back(key, held, Tag::ZSET_INDEX, span)?)
         } else {
@@ -165,22 +159,28 @@ impl RankWindow {
     }
 
     /// Goes to the first that is wanted by its rank, if there are many before it; says whether there is any.
-    fn jump(&mut self, look: &mut impl Look, key: &[u8], held: HeldKind) -> Result<bool, Fault> {
+    fn jump(
+        &mut self,
+        reader: &mut impl ReadKeys,
+        key: &[u8],
+        held: HeldKind,
+    ) -> Result<bool, Fault> {
         if self.skip <= NEAR {
             return Ok(true);
         }
         let rank = match (&self.to, self.back) {
             (_, false) => Some(
-                look.rank(key, held, Tag::ZSET_INDEX, &self.from)?
+                reader
+                    .rank(key, held, Tag::ZSET_INDEX, &self.from)?
                     .saturating_add(self.skip),
             ),
             (None, true) => held.count.checked_sub(self.skip.saturating_add(1)),
-            (Some(to), true) => look
+            (Some(to), true) => reader
                 .rank(key, held, Tag::ZSET_INDEX, to)?
                 .checked_sub(self.skip.saturating_add(1)),
         };
         let Some(rank) = rank else { return Ok(false) };
-        let Some(place) = look.at_rank(key, held, Tag::ZSET_INDEX, rank)? else {
+        let Some(place) = reader.at_rank(key, held, Tag::ZSET_INDEX, rank)? else {
             return Ok(false);
         };
         self.skip = 0;

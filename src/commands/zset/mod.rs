@@ -21,7 +21,8 @@ use super::core::notify::EventNames;
 use super::elements::{name_of, scan};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
-use crate::model::{Became, Draft, Element, Fault, Look, View};
+use crate::commands::core::call::int_reply;
+use crate::model::{Became, Draft, Element, Fault, ReadKeys, View};
 use crate::resp::Reply;
 
 pub use add::{Conditions, add};
@@ -29,10 +30,10 @@ pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
 pub use table::TABLE;
 
 /// The members that a `STORE` command writes, computed from copies of its sources.
-pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, CommandError> {
+pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
     match call.spec.name {
-        "ZRANGESTORE" => range::to_store(call, look),
-        _ => algebra::to_store(call, look),
+        "ZRANGESTORE" => range::to_store(call, reader),
+        _ => algebra::to_store(call, reader),
     }
 }
 
@@ -50,9 +51,7 @@ fn zrem(call: &Call, draft: &mut Draft) -> Answer {
 
 fn zcard(call: &Call, view: &mut View) -> Answer {
     let held = view.open(call.arg(1), Kind::Zset)?;
-    Ok(Reply::Int(held.map_or(0, |held| {
-        i64::try_from(held.count).unwrap_or(i64::MAX)
-    })))
+    Ok(int_reply(held.map_or(0, |held| held.count)))
 }
 
 fn zscore(call: &Call, view: &mut View) -> Answer {
@@ -104,7 +103,7 @@ fn rank(call: &Call, view: &mut View, back: bool) -> Answer {
     } else {
         before
     };
-    let rank = Reply::Int(i64::try_from(rank).unwrap_or(i64::MAX));
+    let rank = int_reply(rank);
     Ok(if with_score {
         Reply::Array(vec![rank, Reply::Double(score)])
     } else {

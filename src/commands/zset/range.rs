@@ -8,9 +8,9 @@ use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::look::{HeldKind, Span};
+use crate::model::read_keys::{HeldKind, Span};
 use crate::model::score::place_of;
-use crate::model::{Draft, Fault, Look, View};
+use crate::model::{Draft, Fault, ReadKeys, View};
 use crate::resp::Reply;
 
 /// By what members are asked for.
@@ -116,16 +116,16 @@ impl Range {
     /// The members, those that `limit` (offset and count, negative for all) leaves of them.
     pub fn read(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         key: &[u8],
         held: HeldKind,
         back: bool,
         limit: (i64, i64),
     ) -> Result<Vec<Scored>, Fault> {
-        if let Some(window) = self.window(look, key, held, back, limit)? {
-            return window.read(look, key, held);
+        if let Some(window) = self.window(reader, key, held, back, limit)? {
+            return window.read(reader, key, held);
         }
-        let members = self.listed(look, key, held, back)?.into_iter();
+        let members = self.listed(reader, key, held, back)?.into_iter();
         let (skip, take) = left_of(limit);
         Ok(members
             .skip(skip as usize)
@@ -136,7 +136,7 @@ impl Range {
     /// The members as a window; none if they do not stand in the order in which they are asked for.
     fn window(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         key: &[u8],
         held: HeldKind,
         back: bool,
@@ -152,28 +152,32 @@ impl Range {
                 })
             }
             _ if skip >= held.count => Some(RankWindow::end(back, 0)),
-            _ => self.places(look, key, held)?.map(|(from, to)| RankWindow {
-                from,
-                to: Some(to),
-                back,
-                skip,
-                take,
-            }),
+            _ => self
+                .places(reader, key, held)?
+                .map(|(from, to)| RankWindow {
+                    from,
+                    to: Some(to),
+                    back,
+                    skip,
+                    take,
+                }),
         })
     }
 
     /// How many members there are.
-    pub fn count(&self, look: &mut impl Look, key: &[u8], held: HeldKind) -> Result<u64, Fault> {
-        match self.places(look, key, held)? {
+    pub fn count(
+        &self,
+        reader: &mut impl ReadKeys,
+        key: &[u8],
+        held: HeldKind,
+    ) -> Result<u64, Fault> {
+        match self.places(reader, key, held)? {
             Some((from, to)) if from >= to => Ok(0),
             Some((from, to)) => {
-                let span = Span {
-                    from: &from,
-                    to: Some(&to),
-                };
-                look.count_in(key, held, Tag::ZSET_INDEX, span)
+                let span = Span::new(&from, Some(&to));
+                reader.count_in(key, held, Tag::ZSET_INDEX, span)
             }
-            None => Ok(self.listed(look, key, held, false)?.len() as u64),
+            None => Ok(self.listed(reader, key, held, false)?.len() as u64),
         }
     }
 
@@ -181,7 +185,7 @@ impl Range {
     /// scores, which are not in lexical order.
     fn places(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         key: &[u8],
         held: HeldKind,
     ) -> Result<Option<(Bytes, Bytes)>, Fault> {
@@ -193,7 +197,7 @@ impl Range {
         let mut end = |back| {
             Ok::<_, Fault>(
                 RankWindow::end(back, 1)
-                    .read(look, key, held)?
+                    .read(reader, key, held)?
                     .pop()
                     .map(|scored| place_of(scored.score)),
             )
@@ -208,7 +212,7 @@ impl Range {
     /// starting bound, and stop at the first outside the range.
     fn listed(
         &self,
-        look: &mut impl Look,
+        reader: &mut impl ReadKeys,
         key: &[u8],
         held: HeldKind,
         back: bool,
@@ -216,7 +220,7 @@ impl Range {
         let Range::Member(low, high) = self else {
             return Ok(Vec::new());
         };
-        let all = RankWindow::end(back, u64::MAX).read(look, key, held)?;
+        let all = RankWindow::end(back, u64::MAX).read(reader, key, held)?;
         let (first, last) = if back {
             (all.last(), all.first())
         } else {
@@ -324,11 +328,11 @@ impl Asked {
         })
     }
 
-    fn read(&self, look: &mut impl Look, key: &[u8]) -> Result<Vec<Scored>, CommandError> {
-        let Some(held) = look.open(key, Kind::Zset)? else {
+    fn read(&self, reader: &mut impl ReadKeys, key: &[u8]) -> Result<Vec<Scored>, CommandError> {
+        let Some(held) = reader.open(key, Kind::Zset)? else {
             return Ok(Vec::new());
         };
-        Ok(self.range.read(look, key, held, self.back, self.limit)?)
+        Ok(self.range.read(reader, key, held, self.back, self.limit)?)
     }
 }
 
@@ -375,8 +379,8 @@ fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Answer {
 }
 
 /// What ZRANGESTORE writes.
-pub fn to_store(call: &Call, look: &mut impl Look) -> Result<Vec<Scored>, CommandError> {
-    Asked::parse(call, 2, None, true)?.read(look, call.arg(2))
+pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
+    Asked::parse(call, 2, None, true)?.read(reader, call.arg(2))
 }
 
 pub fn zrangestore(call: &Call, draft: &mut Draft) -> Answer {

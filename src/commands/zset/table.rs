@@ -5,67 +5,54 @@ use super::{
 };
 use crate::base::kind::Kind;
 use crate::commands::core::across::KeyByKey;
-use crate::commands::core::call::Call;
-use crate::commands::core::errors::Answer;
 use crate::commands::core::handling::Mark;
 use crate::commands::core::notify::Events;
-use crate::commands::core::spec::{Flags, Group, Handler, Keys, Spec};
+use crate::commands::core::spec::{Flags, Group, Handler, Keys, ReadFn, Spec, WriteFn};
 use crate::commands::core::syntax::ArgumentKind;
-use crate::model::{Draft, View};
 
 /// Every command of the family.
 pub const TABLE: &[Spec] = &[
     write("ZADD", "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", add::zadd)
         .doc("Adds members to a sorted set, or gives them other scores.", "1.2.0", FOR_EACH)
-        .arity(-4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .access(&[&["RW", "update"]])
         .events(Events::Computed(super::add_events))
         .mark(Mark::MayAddNothing),
     write("ZINCRBY", "key increment member", add::zincrby)
         .doc("Adds to the score of a member of a sorted set.", "1.2.0", "O(1)")
-        .arity(4)
         .flags(Flags::DENYOOM.and(Flags::FAST))
         .events(Events::Edits("zincr"))
         .mark(Mark::MayAddNothing),
     write("ZREM", "key member [member ...]", zrem)
         .doc("Removes members from a sorted set.", "1.2.0", FOR_EACH)
-        .arity(-3)
         .flags(Flags::FAST)
         .access(DELETES)
         .events(Events::Edits("zrem")),
     write("ZREMRANGEBYRANK", "key start stop", range::zremrangebyrank)
         .doc("Removes members of a range of ranks from a sorted set.", "2.0.0", RANGE)
-        .arity(4)
         .access(DELETES)
         .events(Events::Edits("zremrangebyrank")),
     write("ZREMRANGEBYSCORE", "key min max", range::zremrangebyscore)
         .doc("Removes members of a range of scores from a sorted set.", "1.2.0", RANGE)
-        .arity(4)
         .access(DELETES)
         .events(Events::Edits("zremrangebyscore"))
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     write("ZREMRANGEBYLEX", "key min max", range::zremrangebylex)
         .doc("Removes a range of members from a sorted set in which all have one score.", "2.8.9", RANGE)
-        .arity(4)
         .access(DELETES)
         .events(Events::Edits("zremrangebylex")),
     write("ZPOPMIN", "key [count]", pop::zpopmin)
         .doc("Removes the members with the lowest scores and returns them.", "5.0.0", FOR_EACH)
-        .arity(-2)
         .flags(Flags::FAST)
         .access(POPS)
         .events(Events::Edits("zpopmin")),
     write("ZPOPMAX", "key [count]", pop::zpopmax)
         .doc("Removes the members with the highest scores and returns them.", "5.0.0", FOR_EACH)
-        .arity(-2)
         .flags(Flags::FAST)
         .access(POPS)
         .events(Events::Edits("zpopmax")),
     write("ZMPOP", "numkeys key [key ...] <MIN | MAX> [COUNT count]", pop::zmpop)
         .doc("Removes members from an end of the first sorted set that is there, and returns them.", "7.0.0", FOR_EACH)
-        .arity(-4)
-        .flags(Flags::MOVABLEKEYS)
         .keys(Keys::COUNTED)
         .access(POPS)
         .waits(blocking::NEVER)
@@ -76,75 +63,59 @@ pub const TABLE: &[Spec] = &[
     blocking::BZMPOP,
     read("ZCARD", "key", zcard)
         .doc("Returns the number of members of a sorted set.", "1.2.0", "O(1)")
-        .arity(2)
         .flags(Flags::FAST)
         .access(&[&["RO"]]),
     read("ZCOUNT", "key min max", range::zcount)
         .doc("Returns how many members have scores within a range.", "2.0.0", RANK)
-        .arity(4)
         .flags(Flags::FAST)
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZLEXCOUNT", "key min max", range::zlexcount)
         .doc("Returns how many members lie between two, where all have one score.", "2.8.9", RANK)
-        .arity(4)
         .flags(Flags::FAST),
     read("ZSCORE", "key member", zscore)
         .doc("Returns the score of a member of a sorted set.", "1.2.0", "O(1)")
-        .arity(3)
         .flags(Flags::FAST),
     read("ZMSCORE", "key member [member ...]", zmscore)
         .doc("Returns the scores of several members of a sorted set.", "6.2.0", FOR_EACH)
-        .arity(-3)
         .flags(Flags::FAST),
     read("ZRANK", "key member [WITHSCORE]", zrank)
         .doc("Returns the rank of a member, the lowest score first.", "2.0.0", RANK)
-        .arity(-3)
         .flags(Flags::FAST),
     read("ZREVRANK", "key member [WITHSCORE]", zrevrank)
         .doc("Returns the rank of a member, the highest score first.", "2.0.0", RANK)
-        .arity(-3)
         .flags(Flags::FAST),
     read("ZRANGE", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", range::zrange)
         .doc("Returns a range of a sorted set.", "1.2.0", RANGE)
-        .arity(-4)
         .argument_kinds(&[("start", ArgumentKind::String), ("stop", ArgumentKind::String)]),
     read("ZREVRANGE", "key start stop [WITHSCORES]", range::zrevrange)
         .doc("Returns a range of ranks, the highest score first.", "1.2.0", RANGE)
-        .arity(-4)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument"),
     read("ZRANGEBYSCORE", "key min max [WITHSCORES] [LIMIT offset count]", range::zrangebyscore)
         .doc("Returns the members with scores within a range.", "1.0.5", RANGE)
-        .arity(-4)
         .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZREVRANGEBYSCORE", "key max min [WITHSCORES] [LIMIT offset count]", range::zrevrangebyscore)
         .doc("Returns the members with scores within a range, the highest first.", "2.2.0", RANGE)
-        .arity(-4)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
         .argument_kinds(&[("min", ArgumentKind::Double), ("max", ArgumentKind::Double)]),
     read("ZRANGEBYLEX", "key min max [LIMIT offset count]", range::zrangebylex)
         .doc("Returns the members between two, where all have one score.", "2.8.9", RANGE)
-        .arity(-4)
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument"),
     read("ZREVRANGEBYLEX", "key max min [LIMIT offset count]", range::zrevrangebylex)
         .doc("Returns the members between two, the last first, where all have one score.", "2.8.9", RANGE)
-        .arity(-4)
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments"),
     write("ZRANGESTORE", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", range::zrangestore)
         .doc("Writes a range of a sorted set to a key.", "6.2.0", RANGE)
-        .arity(-5)
         .flags(Flags::DENYOOM)
-        .keys(Keys::Range { first: 1, last: 2, step: 1 })
+        .keys(Keys::between(1, 2))
         .access(STORES)
         .events(Events::Writes("zrangestore"))
         .key_by_key(KeyByKey::StoreSorted),
     read("ZRANDMEMBER", "key [count [WITHSCORES]]", pop::zrandmember)
         .doc("Returns members of a sorted set at random.", "6.2.0", "O(N), N the number of members returned")
-        .arity(-2)
         .tips(&["nondeterministic_output"]),
     read("ZSCAN", "key cursor [MATCH pattern] [COUNT count] [NOSCORES]", zscan)
         .doc("Returns members and scores a part at a time.", "2.8.0", "O(N), N the number of members returned")
-        .arity(-3)
         .tips(&["nondeterministic_output"]),
     read(
         "ZUNION",
@@ -152,8 +123,6 @@ pub const TABLE: &[Spec] = &[
         algebra::zunion,
     )
     .doc("Returns the members that any of several sorted sets has.", "6.2.0", ALL)
-    .arity(-3)
-    .flags(Flags::MOVABLEKEYS)
     .keys(Keys::COUNTED),
     read(
         "ZINTER",
@@ -161,18 +130,12 @@ pub const TABLE: &[Spec] = &[
         algebra::zinter,
     )
     .doc("Returns the members that all of several sorted sets have.", "6.2.0", SMALLEST)
-    .arity(-3)
-    .flags(Flags::MOVABLEKEYS)
     .keys(Keys::COUNTED),
     read("ZDIFF", "numkeys key [key ...] [WITHSCORES]", algebra::zdiff)
         .doc("Returns the members of a sorted set that no other of several has.", "6.2.0", SMALLEST)
-        .arity(-3)
-        .flags(Flags::MOVABLEKEYS)
         .keys(Keys::COUNTED),
     read("ZINTERCARD", "numkeys key [key ...] [LIMIT limit]", algebra::zintercard)
         .doc("Returns how many members all of several sorted sets have.", "7.0.0", SMALLEST)
-        .arity(-3)
-        .flags(Flags::MOVABLEKEYS)
         .keys(Keys::COUNTED)
         .key_by_key(KeyByKey::CountCommon(Kind::Zset)),
     store(
@@ -209,26 +172,16 @@ const DELETES: &[&[&str]] = &[&["RW", "delete"]];
 pub(super) const POPS: &[&[&str]] = &[&["RW", "access", "delete"]];
 const STORES: &[&[&str]] = &[&["OW", "update"], &["RO", "access"]];
 
-const fn read(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut View) -> Answer,
-) -> Spec {
+const fn read(name: &'static str, syntax: &'static str, run: ReadFn) -> Spec {
     Spec::new(name, syntax, Group::SortedSet, Handler::Read(run)).keys(Keys::FIRST)
 }
 
-pub(super) const fn write(
-    name: &'static str,
-    syntax: &'static str,
-    run: fn(&Call, &mut Draft) -> Answer,
-) -> Spec {
+pub(super) const fn write(name: &'static str, syntax: &'static str, run: WriteFn) -> Spec {
     Spec::new(name, syntax, Group::SortedSet, Handler::Write(run)).keys(Keys::FIRST)
 }
 
 const fn store(name: &'static str, syntax: &'static str) -> Spec {
-    let spec = write(name, syntax, algebra::store)
-        .arity(-4)
-        .flags(Flags::DENYOOM.and(Flags::MOVABLEKEYS));
+    let spec = write(name, syntax, algebra::store).flags(Flags::DENYOOM);
     spec.keys(Keys::Counted {
         at: 2,
         beside: true,

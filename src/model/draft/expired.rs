@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Draft;
 use crate::base::id::Region;
-use crate::model::look::has_expired_part;
+use crate::model::read_keys::{has_ended, has_expired_part};
 use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {
@@ -14,7 +14,8 @@ impl Draft<'_> {
             has_expired_part(&row.before, self.now())
                 && RowKey::is_head(&row.key)
                 && has_expired_part(&row.current(), self.now())
-                && RowKey::region_of(&row.key, self.context.partitions).is_some_and(&is_meant)
+                && RowKey::region_of(&row.key, self.scope.context().partitions)
+                    .is_some_and(&is_meant)
         });
         expired.map(|row| row.key.clone()).collect()
     }
@@ -30,5 +31,13 @@ impl Draft<'_> {
                 draft.reap(&key, |_| true).map(drop)
             }
         })
+    }
+
+    /// How many of the written keys had expired without being reaped yet.
+    pub fn outlived(&self) -> usize {
+        let changed = self.rows.iter().filter(|row| row.is_changed());
+        changed
+            .filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key))
+            .count()
     }
 }

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 use super::*;
 
 /// The state of a draft that is not confined to one region.
-pub(super) struct AnyRegion {
+struct AnyRegion {
     /// Of each region from which a row was loaded.
     contexts: BTreeMap<Region, DraftContext>,
     /// Databases below this number may be selected.
@@ -15,30 +15,44 @@ pub(super) struct AnyRegion {
 /// The rows that a draft changed in one region, and the last counter that it gave there.
 pub type RegionChanges = (SmallVec<[Changed; 1]>, u64);
 
-/// The context that gives the dots of a row: `only`, unless the draft has several regions.
-#[inline]
-pub(super) fn context_for<'c>(
-    any_region: &'c mut Option<AnyRegion>,
-    only: &'c mut DraftContext,
-    row: &[u8],
-) -> &'c mut DraftContext {
-    let partitions = only.partitions;
-    any_region
-        .as_mut()
-        .and_then(|any| any.contexts.get_mut(&RowKey::region_of(row, partitions)?))
-        .unwrap_or(only)
+/// The regions and databases that a draft may use, and the dot counter of each region.
+pub struct DraftScope {
+    context: DraftContext,
+    any_region: Option<AnyRegion>,
 }
 
-impl Draft<'_> {
-    /// Lets a new draft use any key of its database, and of the first `databases` ones. Its source must
-    /// [enter](RowSource::enter) their regions.
-    pub fn in_any_region(mut self, databases: u16) -> Self {
-        let contexts = BTreeMap::new();
-        self.any_region = Some(AnyRegion {
-            contexts,
-            databases,
-        });
-        self
+impl DraftScope {
+    pub(super) fn new(context: DraftContext) -> Self {
+        DraftScope {
+            context,
+            any_region: None,
+        }
+    }
+
+    /// Returns the context that the draft began with, in the selected database.
+    pub(super) fn context(&self) -> &DraftContext {
+        &self.context
+    }
+
+    /// Returns the context that issues the dots of a row.
+    #[inline]
+    pub(super) fn context_for(&mut self, row: &[u8]) -> &mut DraftContext {
+        let partitions = self.context.partitions;
+        self.any_region
+            .as_mut()
+            .and_then(|any| any.contexts.get_mut(&RowKey::region_of(row, partitions)?))
+            .unwrap_or(&mut self.context)
+    }
+
+    /// Issues the next dot of a draft that has one region.
+    pub(super) fn issue_dot(&mut self) -> Dot {
+        self.context.counter += 1;
+        Dot::new(self.context.actor, self.context.counter)
+    }
+
+    /// The actor that issues the draft's dots.
+    pub fn actor(&self) -> ActorId {
+        self.context.actor
     }
 
     /// Whether every key of its database is within its reach.
@@ -54,14 +68,43 @@ impl Draft<'_> {
     /// Whether it may select a database.
     pub fn reaches(&self, db: Db) -> bool {
         let databases = self.any_region.as_ref().map_or(0, |any| any.databases);
-        db == self.db() || u16::from(db.0) < databases
+        db == self.context.region.db || u16::from(db.0) < databases
+    }
+
+    /// Enters the region of a row that is about to be loaded.
+    #[inline]
+    pub(super) fn enter_region_of(
+        &mut self,
+        source: &mut dyn RowSource,
+        row: &[u8],
+    ) -> Result<(), Fault> {
+        if let Some(any) = &mut self.any_region
+            && let Some(region) = RowKey::region_of(row, self.context.partitions)
+            && let Entry::Vacant(entry) = any.contexts.entry(region)
+        {
+            entry.insert(source.enter(region, self.context.moment)?);
+        }
+        Ok(())
+    }
+}
+
+impl Draft<'_> {
+    /// Lets a new draft use any key of its database, and of the first `databases` ones. Its source must
+    /// [enter](RowSource::enter) their regions.
+    pub fn in_any_region(mut self, databases: u16) -> Self {
+        let contexts = BTreeMap::new();
+        self.scope.any_region = Some(AnyRegion {
+            contexts,
+            databases,
+        });
+        self
     }
 
     /// Takes keys for those of `db` from now on, if it [reaches](Draft::reaches) that. Returns whether it does.
     pub fn select(&mut self, db: Db) -> bool {
-        let reaches = self.reaches(db);
+        let reaches = self.scope.reaches(db);
         if reaches {
-            self.context.region.db = db;
+            self.scope.context.region.db = db;
         }
         reaches
     }
@@ -69,12 +112,12 @@ impl Draft<'_> {
     /// Does some work in a database that it [reaches](Draft::reaches), and returns to its own whatever the work selects.
     pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
-            self.reaches(db),
+            self.scope.reaches(db),
             "a draft works in a database beyond its reach"
         );
-        let own = std::mem::replace(&mut self.context.region.db, db);
+        let own = std::mem::replace(&mut self.scope.context.region.db, db);
         let done = work(self);
-        self.context.region.db = own;
+        self.scope.context.region.db = own;
         done
     }
 
@@ -89,18 +132,18 @@ impl Draft<'_> {
 
     /// The regions that are locked for it, in the order in which they were.
     pub fn regions(&self) -> &[Region] {
-        if self.covers_all() {
+        if self.scope.covers_all() {
             self.row_source.entered()
         } else {
-            std::slice::from_ref(&self.context.region)
+            std::slice::from_ref(&self.scope.context.region)
         }
     }
 
     /// Like [`Draft::finish`], for a draft [in any region](Draft::in_any_region). Leaves out regions without a change.
     pub fn finish_regions(mut self) -> BTreeMap<Region, RegionChanges> {
         let mut regions = BTreeMap::<Region, RegionChanges>::new();
-        for row in self.rows {
-            let context = context_for(&mut self.any_region, &mut self.context, &row.key);
+        for row in self.rows.into_rows() {
+            let context = self.scope.context_for(&row.key);
             if invariant::is_checking() {
                 row.check(context);
             }
@@ -111,27 +154,5 @@ impl Draft<'_> {
             }
         }
         regions
-    }
-
-    /// Enters the region of a row that is about to be loaded.
-    #[inline]
-    pub(super) fn enter_region_of(&mut self, row: &[u8]) -> Result<(), Fault> {
-        if let Some(any) = &mut self.any_region
-            && let Some(region) = RowKey::region_of(row, self.context.partitions)
-            && let Entry::Vacant(entry) = any.contexts.entry(region)
-        {
-            entry.insert(self.row_source.enter(region, self.context.moment)?);
-        }
-        Ok(())
-    }
-
-    /// The context of the region of `key`.
-    pub(super) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
-        if !self.covers_all() {
-            return Ok(self.context);
-        }
-        let head = self.head_row(key);
-        self.enter_region_of(&head)?;
-        Ok(*context_for(&mut self.any_region, &mut self.context, &head))
     }
 }

@@ -289,7 +289,7 @@ impl Edit<'_> {
     fn supersede_named(&mut self, context: &Context) {
         self.row
             .supersede(|version| context.dots.contains(&version.dot));
-        self.row.say_superseded(context.dots.iter().copied());
+        self.row.mark_superseded(context.dots.iter().copied());
     }
 
     pub(super) fn withdraw(&mut self, change: &RowChange) {
@@ -312,7 +312,7 @@ impl Edit<'_> {
         let seen = seen_over(going);
         self.row
             .supersede(|version| withdrawn.contains(&version.dot));
-        self.row.say_superseded(
+        self.row.mark_superseded(
             withdrawn
                 .into_iter()
                 .chain(change.superseded.iter().copied()),

@@ -12,7 +12,7 @@ impl Draft<'_> {
         name: &[u8],
         decide: impl FnOnce(Option<f64>) -> Option<f64>,
     ) -> Result<Option<f64>, Fault> {
-        self.change(key, Kind::Zset.tag(), name, |edit| {
+        self.editor().change(key, Kind::Zset.tag(), name, |edit| {
             let now = edit.visible().map(|visible| visible.score());
             if let Some(score) = decide(now) {
                 edit.set(to_value(score).into(), Ttl::Set(Deadline::Never));
@@ -29,7 +29,8 @@ impl Draft<'_> {
         name: &[u8],
         by: f64,
     ) -> Result<Option<f64>, Fault> {
-        self.change(key, Kind::Zset.tag(), name, |edit| edit.raise(by))
+        self.editor()
+            .change(key, Kind::Zset.tag(), name, |edit| edit.raise(by))
     }
 }
 

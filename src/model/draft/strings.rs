@@ -15,7 +15,7 @@ impl Draft<'_> {
     /// # Errors
     /// [`Fault::WrongKind`] for a collection.
     pub fn string(&mut self, key: &[u8]) -> Result<Option<Text>, Fault> {
-        self.looked = true;
+        self.has_read = true;
         let now = self.now();
         if self.row(key)?.more && !matches!(self.kind(key)?, None | Some(Kind::Text)) {
             return Err(Fault::WrongKind);

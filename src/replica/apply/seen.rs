@@ -12,23 +12,88 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::cache::row_cache::decode;
-use super::region::RegionState;
-use super::{Commit, Intake, Replica};
+use super::ApplyPath;
 use crate::base::id::Region;
 use crate::base::kind::Tag;
 use crate::causality::counter::{seen_by_replacing, seen_over};
 use crate::causality::{Cell, Dot, KeySummary, Payload, Version};
 use crate::model::draft::WALKED;
 use crate::model::{Delta, Fault, RowKey, RowSource, TouchedRow};
+use crate::replica::cache::row_cache::decode;
+use crate::replica::region::RegionState;
+use crate::replica::{Commit, Intake, Replica};
 use crate::storage::Space;
 
 /// Rows with what was seen, as they are to be.
 type Rows = Vec<(Bytes, Arc<Cell>)>;
 
 impl Replica {
+    /// Subtracts the deleted sums from about `limit` counters that were extended concurrently, and
+    /// drops the kept sums. Returns whether more may remain.
+    pub fn take_off<S>(
+        &self,
+        region: Region,
+        head: &Bytes,
+        now: u64,
+        limit: usize,
+        replicate: impl FnOnce(Delta, bool) -> S,
+    ) -> Result<(bool, Option<Commit<S>>), Fault> {
+        self.intake.check_takes(Intake::Removals)?;
+        if !self.reclaimer().keeps_seen(region, head)? {
+            return Ok((false, None));
+        }
+        // What was kept a moment ago must be found in the store.
+        self.committer.commit_pending();
+        let from = RowKey::element(head, Tag::SEEN, b"");
+        let to = RowKey::after_tag(head, Tag::SEEN);
+        let rows = self.store.range(Space::Data, &from, &to, limit)?;
+        let mut seen = Vec::with_capacity(rows.len());
+        let mut taken = Vec::with_capacity(rows.len());
+        for (row, raw) in &rows {
+            let cell = decode(raw)?;
+            let element = element_seen(head, row)
+                .ok_or_else(|| Fault::Store("a row of sums of no element".into()))?;
+            seen.push((element, seen_over(cell.versions().iter())));
+            taken.push((row, cell));
+        }
+        let (_, commit) = self.update(
+            region,
+            now,
+            |draft| draft.editor().take_off(head, &seen),
+            Some(replicate),
+        )?;
+        let Some(mut state) = self.regions.existing(region) else {
+            return Ok((false, commit));
+        };
+        for (row, cell) in taken {
+            // The key may have been ended again meanwhile: what was seen then is for the next time.
+            if *self.reader().rows(&state).with_hidden(row)? == cell {
+                self.apply_path()
+                    .store_rows(&mut state, [(row.clone(), Arc::default())])?;
+            }
+        }
+        let mut cell = Cell::clone(&*self.reader().rows(&state).head(head)?);
+        let ended_again = cell
+            .summary()
+            .is_some_and(|summary| summary.hidden.is_some());
+        let more = rows.len() >= limit && !ended_again;
+        if !more && !ended_again {
+            let summary = cell.summary().map(|summary| {
+                Box::new(KeySummary {
+                    remembers: false,
+                    ..summary.clone()
+                })
+            });
+            cell.set_summary(summary);
+            self.apply_path().store_head(&mut state, head, cell)?;
+        }
+        Ok((more, commit))
+    }
+}
+
+impl ApplyPath<'_> {
     /// What is to be kept of rows of a key that change, given its head row as it was and as it will be.
-    pub(super) fn keep_seen(
+    pub(in crate::replica) fn keep_seen(
         &self,
         state: &RegionState,
         head: &Bytes,
@@ -56,7 +121,7 @@ impl Replica {
         };
         let mut rows = Rows::new();
         for TouchedRow { tag, row, .. } in touched {
-            let stored = self.rows(state).with_hidden(row)?;
+            let stored = self.reader.rows(state).with_hidden(row)?;
             let hides = stored
                 .versions()
                 .iter()
@@ -66,7 +131,11 @@ impl Replica {
             if let Some(Version { dot, stamp, .. }) = hides.last().filter(|_| !seen.is_empty()) {
                 let place = seen_row(head, *tag, row);
                 seen.merge(&seen_over(
-                    self.rows(state).with_hidden(&place)?.versions().iter(),
+                    self.reader
+                        .rows(state)
+                        .with_hidden(&place)?
+                        .versions()
+                        .iter(),
                 ));
                 let version = Version {
                     dot: *dot,
@@ -77,73 +146,6 @@ impl Replica {
             }
         }
         Ok(rows)
-    }
-
-    /// Whether sums are kept for a key. [`Replica::take_off`] is due once all owners know its
-    /// tombstone, and this replica has all that they wrote before they did.
-    pub fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
-        let cell = self.cell(region, head)?;
-        Ok(cell
-            .summary()
-            .is_some_and(|summary| summary.remembers && summary.hidden.is_none()))
-    }
-
-    /// Subtracts the deleted sums from about `limit` counters that were extended concurrently, and
-    /// drops the kept sums. Returns whether more may remain.
-    pub fn take_off<S>(
-        &self,
-        region: Region,
-        head: &Bytes,
-        now: u64,
-        limit: usize,
-        tell: impl FnOnce(Delta, bool) -> S,
-    ) -> Result<(bool, Option<Commit<S>>), Fault> {
-        self.intake.check_takes(Intake::Removals)?;
-        if !self.keeps_seen(region, head)? {
-            return Ok((false, None));
-        }
-        // What was kept a moment ago must be found in the store.
-        self.committer.commit_pending();
-        let from = RowKey::element(head, Tag::SEEN, b"");
-        let to = RowKey::after_tag(head, Tag::SEEN);
-        let rows = self.store.range(Space::Data, &from, &to, limit);
-        let rows = rows.map_err(|error| Fault::Store(error.to_string()))?;
-        let mut seen = Vec::with_capacity(rows.len());
-        let mut taken = Vec::with_capacity(rows.len());
-        for (row, raw) in &rows {
-            let cell = decode(raw)?;
-            let element = element_seen(head, row)
-                .ok_or_else(|| Fault::Store("a row of sums of no element".into()))?;
-            seen.push((element, seen_over(cell.versions().iter())));
-            taken.push((row, cell));
-        }
-        let (_, commit) =
-            self.update(region, now, |draft| draft.take_off(head, &seen), Some(tell))?;
-        let Some(mut state) = self.regions.existing(region) else {
-            return Ok((false, commit));
-        };
-        for (row, cell) in taken {
-            // The key may have been ended again meanwhile: what was seen then is for the next time.
-            if *self.rows(&state).with_hidden(row)? == cell {
-                self.store_rows(&mut state, [(row.clone(), Arc::default())])?;
-            }
-        }
-        let mut cell = Cell::clone(&*self.rows(&state).head(head)?);
-        let ended_again = cell
-            .summary()
-            .is_some_and(|summary| summary.hidden.is_some());
-        let more = rows.len() >= limit && !ended_again;
-        if !more && !ended_again {
-            let summary = cell.summary().map(|summary| {
-                Box::new(KeySummary {
-                    remembers: false,
-                    ..summary.clone()
-                })
-            });
-            cell.set_summary(summary);
-            self.store_head(&mut state, head, cell)?;
-        }
-        Ok((more, commit))
     }
 }
 

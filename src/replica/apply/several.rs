@@ -1,11 +1,11 @@
 //! The apply path for a draft of several regions: all of them are made ready, then submitted as one record of the
 //! write-ahead log, and only then does memory change. See rule 16 (one step).
 
+use super::ApplyPath;
 use super::storing::{COMMITTED_ROWS, STAGED};
 use crate::base::id::Region;
 use crate::model::Fault;
 use crate::model::draft::RegionChanges;
-use crate::replica::Replica;
 use crate::replica::clock_notes::note;
 use crate::replica::pages::PageChanges;
 use crate::replica::region::RegionState;
@@ -18,7 +18,7 @@ const MOST_STAGING_FACTOR: usize = 16;
 /// What a draft changed in a region that the caller holds.
 pub(in crate::replica) type RegionDraft<'s> = (&'s mut RegionState, Region, RegionChanges);
 
-impl Replica {
+impl ApplyPath<'_> {
     /// Commits all of these, or with an error none.
     pub(in crate::replica) fn commit_together(
         &self,

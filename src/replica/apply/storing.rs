@@ -4,13 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Gained;
+use super::{ApplyPath, Gained};
 use crate::base::id::Region;
-use crate::base::invariant::enforce;
+use crate::base::invariant::{check, enforce};
 use crate::base::scratch::carve;
 use crate::causality::Cell;
 use crate::model::{Fault, RowKey};
-use crate::replica::Replica;
 use crate::replica::cache::row_cache::NewHead;
 use crate::replica::clock_notes::note;
 use crate::replica::hints::NewHint;
@@ -25,7 +24,7 @@ pub(super) const COMMITTED_ROWS: usize = 1 << 10;
 /// A change of so many rows, or bytes, is staged: writing it would hold up all other commits for some milliseconds.
 pub(super) const STAGED: (usize, usize) = (1 << 13, 8 << 20);
 
-impl Replica {
+impl ApplyPath<'_> {
     /// Gives a cell the form in which it is stored. `shown` is what its row has now, if nothing of that can be hidden.
     #[inline]
     pub(super) fn page(
@@ -43,7 +42,7 @@ impl Replica {
         let stored = match shown {
             Some(shown) => shown,
             None => {
-                loaded = self.rows(state).with_hidden(row)?;
+                loaded = self.reader.rows(state).with_hidden(row)?;
                 &loaded
             }
         };
@@ -51,7 +50,7 @@ impl Replica {
             return Ok(());
         }
         let bytes: usize = cell.texts().map(|text| text.weight()).sum();
-        state.effort.spend(bytes / ROW_BYTES, &self.long_work)?;
+        state.effort.spend(bytes / ROW_BYTES, self.long_work)?;
         state.has_pages = true;
         self.pages.store_cell(pages, (row, stored), cell)
     }
@@ -139,7 +138,7 @@ impl Replica {
             // A reservation may stage a record too, and each would lack the other's dots.
             let may_stage = hint.is_none() && state.reserved().is_none();
             if may_stage && (changes.len() >= STAGED.0 || bytes >= STAGED.1) {
-                state.effort.spend(usize::MAX, &self.long_work)?;
+                state.effort.spend(usize::MAX, self.long_work)?;
                 self.commit_large([(state, region, gained)], changes)?
             } else {
                 self.hints.submit(changes, &note(region, gained), hint)?
@@ -176,9 +175,30 @@ impl Replica {
         self.committer
             .commit_large(changes, &notes)
             .map_err(|error| match error {
-                StoreError::NoRoom(why) => Fault::NoWrites(why.to_string()),
+                StoreError::NoSpace(why) => Fault::NoWrites(why.to_string()),
                 error => Fault::Store(error.to_string()),
             })
+    }
+
+    /// Stores the region's whole record, in order with its rows.
+    pub(in crate::replica) fn write_record(
+        &self,
+        state: &mut RegionState,
+        region: Region,
+    ) -> Result<Ticket, Fault> {
+        // Half of a reservation's work may be stored, and would be missing from this record.
+        check!(
+            state.fence.is_none(),
+            "{region} is recorded during a reservation"
+        );
+        check!(
+            state.clock.highest(state.dot(0).actor) <= state.counter,
+            "the clock of {region} has own dots that were not issued"
+        );
+        let record = Change::put(Space::Clocks, record_key(region), state.record());
+        let ticket = self.intake.submit([record], &[])?;
+        (state.noted, state.last) = (false, ticket);
+        Ok(ticket)
     }
 }
 

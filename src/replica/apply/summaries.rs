@@ -7,14 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Others, RowUpdate};
+use super::{ApplyPath, Others, RowUpdate};
 use crate::base::kind::Tag;
 use crate::causality::Cell;
 use crate::metrics;
 use crate::model::rank::has_place;
 use crate::model::summarize::{cleared_by, index_of, summarize};
 use crate::model::{Fault, RowKey, RowSource, TouchedRow, reindex};
-use crate::replica::Replica;
 use crate::replica::cache::ranks::{Moved, moved_between};
 use crate::replica::cache::row_cache::without_hidden;
 use crate::replica::data_size::DataSize;
@@ -24,7 +23,7 @@ use crate::ring::slot::Token;
 /// The updates of head rows, the other rows, and which rows were added or removed.
 type WithSummaries = (SmallVec<[RowUpdate; 1]>, Others, Moved);
 
-impl Replica {
+impl ApplyPath<'_> {
     /// Where rows of collections change: each key's head row with its key summary as it will be, and all other rows,
     /// index rows among them. Adds the change of the elements' size to `growth`.
     pub(super) fn with_summaries(
@@ -41,7 +40,7 @@ impl Replica {
                     let Some(row) = RowKey::head_of(&row_update.row) else {
                         continue;
                     };
-                    let head = self.rows(state).head(&row)?;
+                    let head = self.reader.rows(state).head(&row)?;
                     keys.add(OneKey {
                         row,
                         token: row_update.token,
@@ -89,7 +88,7 @@ impl Replica {
             let mut summary = match summary {
                 Some(summary) => summary,
                 None => {
-                    let mut heads = self.rows(state);
+                    let mut heads = self.reader.rows(state);
                     others.extend(reindex::of_key(&mut heads, &row, clear.as_ref(), &touched)?);
                     heads.recount(&row, &before, &after, &touched)?
                 }
@@ -117,7 +116,7 @@ impl Replica {
                     metrics::siblings_made(kind);
                 }
                 if may_hide {
-                    let stored = self.rows(state).with_hidden(&other)?;
+                    let stored = self.reader.rows(state).with_hidden(&other)?;
                     growth.count_element(&other, &stored, &after);
                 } else {
                     growth.count_element(&other, &before, &after);

@@ -3,7 +3,6 @@
 pub(super) mod access_stats;
 mod elements;
 pub(super) mod pending;
-mod prefetch;
 pub(super) mod ranks;
 pub(super) mod region_rows;
 pub(super) mod row_cache;

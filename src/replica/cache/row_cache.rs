@@ -102,7 +102,7 @@ const PACKED_BYTES: usize = 1024;
 /// Larger collections are freed in the background.
 const GARBAGE_BYTES: usize = 1 << 20;
 /// Rows that are prefetched together.
-pub(super) const AT_ONCE: usize = 16;
+pub const AT_ONCE: usize = 16;
 
 /// Most shards: many more than threads that serve.
 const SHARDS: usize = 64;
@@ -180,7 +180,7 @@ impl RowCache {
     }
 
     /// Caches a stored head row, as long as all of its shard fit.
-    pub fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
+    pub(in crate::replica) fn warm(&self, row: &[u8], cell: &Arc<Cell>, stored: &[u8]) {
         let hash = self.hash(row);
         if !self.shard(hash).rows.read().has_lost() {
             self.put_head(
@@ -196,7 +196,7 @@ impl RowCache {
     }
 
     /// Puts a head row that was submitted with `ticket`.
-    pub fn put_head(&self, head: NewHead, ticket: Ticket) {
+    pub(in crate::replica) fn put_head(&self, head: NewHead, ticket: Ticket) {
         let NewHead {
             hash,
             mut cell,
@@ -239,7 +239,7 @@ impl RowCache {
     }
 
     /// Puts the stored form of any other row, which is empty if the row is absent.
-    pub fn put_element(&self, row: &[u8], stored: &[u8]) {
+    pub(in crate::replica) fn put_element(&self, row: &[u8], stored: &[u8]) {
         if let Some(kin) = RowKey::kin(row) {
             self.change_rows(kin, |rows| rows.put(&row[kin.len() - 1..], stored));
         }
@@ -344,7 +344,7 @@ impl RowCache {
 
     /// Prefetches head rows into the processor's cache, interleaved so that their memory loads overlap.
     /// Waits for no lock.
-    pub fn look_at(&self, hashes: impl Iterator<Item = u128>) {
+    pub fn prefetch(&self, hashes: impl Iterator<Item = u128>) {
         let mut shards = SmallVec::<[_; AT_ONCE]>::new();
         for hash in hashes {
             if let Some(shard) = self.shard(hash).rows.try_read() {
@@ -477,9 +477,7 @@ impl RowCache {
 /// The stored form of a row; empty if it is absent.
 pub(super) fn read_stored(store: &dyn Store, row: &[u8]) -> Result<Bytes, Fault> {
     let stored = store.get(Space::Data, row);
-    Ok(stored
-        .map_err(|error| Fault::Store(error.to_string()))?
-        .unwrap_or_default())
+    Ok(stored?.unwrap_or_default())
 }
 
 /// Like [`decode_shared`], for a cell that does not outlive its command.
@@ -607,7 +605,7 @@ mod tests {
         let cache = cache(1 << 20);
         (0..20_000).for_each(|n| put(&cache, n, cell(n), submit(&cache)));
         let store = MemoryStore::new();
-        cache.look_at((0..20_010).map(|n| cache.hash(&row(n))));
+        cache.prefetch((0..20_010).map(|n| cache.hash(&row(n))));
         for n in 0..20_000 {
             assert_eq!(cache.head(&store, &row(n)), Ok(cell(n)));
         }

@@ -1,5 +1,14 @@
 //! Work that takes long: a command with a million elements, a read of a large value.
 //!
+//! ```text
+//! lock the region ─▶ count rows (Effort) ─┬─ few ─────────────────────▶ commit, unlock
+//!                                         ├─ too much memory ─────────▶ fail, with nothing changed
+//!                                         ├─ many, cannot start over ─▶ keep the lock ─────────┐
+//!                                         └─ many, can start over ────▶ unlock, reserve keys ──┤
+//!                                                                                              ▼
+//!           wake the waiters ◀─ commit (staged, if large) ◀─ evaluate ◀─ list the held keys (LongWork)
+//! ```
+//!
 //! Nobody has to know beforehand that work will be long. Whatever holds a region's lock counts the rows that it touches.
 //! Past a few milliseconds' worth, work that can start over is stopped, and goes on with a [reservation](super::reservation)
 //! of its keys. Other work keeps the lock, and so holds all keys of the region. Either is noted here. Its thread then hands
@@ -7,27 +16,29 @@
 //!
 //! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](crate::base::headroom).
 
+mod reservation;
+
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+pub(super) use self::reservation::Access;
+pub use self::reservation::{Demand, Length};
 use crate::base::budget::CHANGED_ROW_BYTES;
 use crate::base::headroom::{Growth, HEADROOM, NoHeadroom};
 use crate::base::id::{Partition, Region};
+use crate::base::timeouts::storage::LONG_WORK_RECHECK;
 use crate::model::{Fault, KeySet};
 
 /// Bytes that take as long as a row.
 pub const ROW_BYTES: usize = 1_024;
 /// Work on fewer rows is never refused for memory.
 const MEASURED_ROWS: usize = 32;
-/// How soon a waiter looks again whether it has another reason to go on.
-const LOOK: Duration = Duration::from_millis(100);
 
 /// Called in the thread of work that has become long. What it answers is dropped when that work ends.
 pub type OnLongWork = Box<dyn Fn(Region) -> Box<dyn Send> + Send + Sync>;
@@ -73,7 +84,7 @@ pub(super) struct Held {
     all: Arc<LongWork>,
     region: Region,
     keys: Arc<KeySet>,
-    told: Option<Box<dyn Send>>,
+    announcement: Option<Box<dyn Send>>,
 }
 
 impl LongWork {
@@ -89,8 +100,8 @@ impl LongWork {
     }
 
     /// Installs what is told of long work. Call it once.
-    pub fn on_begin(&self, tell: OnLongWork) {
-        let _ = self.on_begin.set(tell);
+    pub fn on_begin(&self, announce: OnLongWork) {
+        let _ = self.on_begin.set(announce);
     }
 
     /// Whether work on so many rows is long.
@@ -131,7 +142,7 @@ impl LongWork {
         let ended = self.ended.notified();
         let is_held = overlaps(&self.held.lock(), region, keys);
         if is_held {
-            let _ = timeout(LOOK, ended).await;
+            let _ = timeout(LONG_WORK_RECHECK, ended).await;
         }
         is_held
     }
@@ -151,7 +162,7 @@ impl LongWork {
             all: self.clone(),
             region,
             keys,
-            told: None,
+            announcement: None,
         }
     }
 }
@@ -245,12 +256,12 @@ impl Effort {
     }
 
     /// Notes all keys of the locked region as held. Work in several regions [`tells`](Held::tell) of itself in one of them.
-    pub fn hold_region(&self, all: &Arc<LongWork>, tells: bool) {
+    pub fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {
             let held = long.insert(all.hold(region, Arc::new(KeySet::all())));
-            if tells {
-                held.tell();
+            if announces {
+                held.announce();
             }
         }
     }
@@ -263,8 +274,12 @@ impl Effort {
 
 impl Held {
     /// Tells of the work, in its own thread. That may take a moment.
-    pub fn tell(&mut self) {
-        self.told = self.all.on_begin.get().map(|tell| tell(self.region));
+    pub fn announce(&mut self) {
+        self.announcement = self
+            .all
+            .on_begin
+            .get()
+            .map(|announce| announce(self.region));
     }
 }
 

@@ -17,12 +17,11 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use super::Replica;
-use super::long_work::{Held, Stop};
-use super::region::{Fence, RegionState, Tally};
-use super::region_table::{Locked, RegionTable};
+use super::{Held, Stop};
 use crate::base::id::Region;
 use crate::model::{Fault, KeySet};
+use crate::replica::region::{Fence, RegionState, Tally};
+use crate::replica::region_table::{Locked, RegionTable};
 
 /// The keys that a command names, and what is known of its length.
 #[derive(Clone, Copy)]
@@ -56,13 +55,13 @@ impl Demand<'static> {
 }
 
 /// The state on which some work is done.
-pub(super) enum Access<'a> {
+pub(in crate::replica) enum Access<'a> {
     Locked(Locked<'a>),
     Reserved(Box<Reservation<'a>>),
 }
 
 /// Keys that are reserved until this is dropped.
-pub(super) struct Reservation<'a> {
+pub(in crate::replica) struct Reservation<'a> {
     regions: &'a RegionTable,
     region: Region,
     state: RegionState,
@@ -73,11 +72,11 @@ pub(super) struct Reservation<'a> {
     _held: Held,
 }
 
-impl Replica {
+impl RegionTable {
     /// Does `work` on the keys that it names, and again each time that it was [stopped](super::long_work::Effort::stopped).
     /// Work that was stopped must change nothing.
     #[inline]
-    pub(super) fn within<T, E: From<Fault>>(
+    pub(in crate::replica) fn within<T, E: From<Fault>>(
         &self,
         region: Region,
         mut demand: Demand,
@@ -97,11 +96,15 @@ impl Replica {
 
     /// The region's lock, or a reservation, once these keys are free.
     #[inline]
-    pub(super) fn access(&self, region: Region, demand: Demand) -> Result<Access<'_>, Fault> {
+    pub(in crate::replica) fn access(
+        &self,
+        region: Region,
+        demand: Demand,
+    ) -> Result<Access<'_>, Fault> {
         let mut access = if demand.length == Length::Long {
             Access::Reserved(self.reserve(region, (demand.keys)())?)
         } else {
-            Access::Locked(self.regions.lock_for(region, demand.keys)?)
+            Access::Locked(self.lock_for(region, demand.keys)?)
         };
         let when_long = demand.length == Length::Unknown;
         access.effort.allow_stops(when_long, demand.may_refuse);
@@ -111,15 +114,15 @@ impl Replica {
     #[cold]
     fn reserve(&self, region: Region, keys: KeySet) -> Result<Box<Reservation<'_>>, Fault> {
         let keys = Arc::new(keys);
-        let mut whole = self.regions.lock_soon(region)?;
+        let mut whole = self.lock_soon(region)?;
         let mut state = whole.split_off(&keys);
         state.fence = Some(Fence::Within(keys.clone()));
         whole.fence = Some(Fence::Around(keys.clone()));
-        let mut held = self.long_work.hold(region, keys);
+        let mut held = self.long_work().hold(region, keys);
         drop(whole);
-        held.tell();
+        held.announce();
         Ok(Box::new(Reservation {
-            regions: &self.regions,
+            regions: self,
             region,
             counts: state.tally(),
             dots_until: state.counter,

@@ -11,7 +11,7 @@ use crate::causality::Text;
 use crate::causality::expiry::Deadline;
 use crate::causality::text::lay_over;
 use crate::model::text::load_open;
-use crate::model::{Delta, Draft, Fault, Look, ReadText, RowKey, TextSizes, Ttl};
+use crate::model::{Delta, Draft, Fault, ReadKeys, ReadText, RowKey, TextSizes, Ttl};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
 use crate::storage::{MemoryStore, Space, Store};
@@ -53,7 +53,7 @@ fn run(replica: &Replica, command: impl FnOnce(&mut Draft) -> Result<(), Fault>)
     let ((), commit) = replica
         .update(REGION, 0, command, Some(|delta, _| delta))
         .unwrap();
-    commit?.told
+    commit?.replicated
 }
 
 fn set(replica: &Replica, bytes: Bytes) -> Delta {
@@ -82,7 +82,8 @@ fn opened(replica: &Replica) -> Text {
 /// How many rows of pages and how many blobs are left once all is reclaimed.
 fn left_over(replica: &Replica) -> (usize, usize) {
     replica.committer().commit_pending();
-    while replica.reclaim_room().unwrap() || replica.committer().commit_pending() > 0 {}
+    while replica.reclaimer().reclaim_space().unwrap() || replica.committer().commit_pending() > 0 {
+    }
     let rows = replica.store().range(Space::Pages, b"", b"", usize::MAX);
     (
         rows.unwrap().len(),
@@ -238,7 +239,7 @@ fn concurrent_patches_become_siblings_of_which_each_is_whole() {
         Err(Fault::NoBase(_))
     ));
     let row = RowKey::head(REGION.db, KEY);
-    let answer = one.answer(REGION, &row, &[]).unwrap();
+    let answer = one.anti_entropy().answer(REGION, &row, &[]).unwrap();
     other
         .apply(&Delta::of_row(REGION, row, answer.change), 0, false)
         .unwrap();
@@ -312,7 +313,10 @@ fn values_that_are_hidden_or_forgotten_give_their_room_back() {
     // Written over while it is hidden, before any purge has come by.
     set(&cleared, noise(1, 0));
     cleared.committer().commit_pending();
-    cleared.purge(REGION, ticket, &Bytes::new(), 1_000).unwrap();
+    cleared
+        .reclaimer()
+        .purge(REGION, ticket, &Bytes::new(), 1_000)
+        .unwrap();
     let (_, deleted) = new(2);
     fill(&deleted);
     run(&deleted, |draft| {
@@ -320,12 +324,14 @@ fn values_that_are_hidden_or_forgotten_give_their_room_back() {
     });
     deleted.committer().commit_pending();
     deleted
+        .reclaimer()
         .purge_key(REGION, &RowKey::head(REGION.db, b"h"), &Bytes::new(), 1_000)
         .unwrap();
     let (_, forgotten) = new(3);
     fill(&forgotten);
     forgotten
-        .forget_region(REGION, forgotten.digest(REGION), || false)
+        .reclaimer()
+        .forget_region(REGION, forgotten.reclaimer().digest(REGION), || false)
         .unwrap();
     assert_eq!([&cleared, &deleted, &forgotten].map(left_over), [(0, 0); 3]);
 }
@@ -337,8 +343,11 @@ fn a_value_that_an_earlier_format_kept_whole_is_read_and_becomes_pages() {
     set(&earlier, value.clone());
     assert_eq!(left_over(&earlier), (0, 0));
     let later = open_with(&store, 2, 1_000);
-    let digest = later.digest(REGION);
+    let digest = later.reclaimer().digest(REGION);
     assert_eq!(get(&later), Some(value.clone()));
     assert_eq!(left_over(&later), (0, 1));
-    assert_eq!((get(&later), later.digest(REGION)), (Some(value), digest));
+    assert_eq!(
+        (get(&later), later.reclaimer().digest(REGION)),
+        (Some(value), digest)
+    );
 }

@@ -4,18 +4,17 @@
 //! sync whose other side is a file ([`Replica::restore_rows`], then [`Replica::join_copy`]), and siblings, counters and whatever
 //! else concurrent changes left come back as they were.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 
-use super::region::{RegionState, span};
-use super::region_table::Locked;
+use super::RowReader;
 use super::shown::Hiding;
-use super::{LeafRows, Replica, Snapshot, Tap};
 use crate::base::id::Region;
-use crate::causality::{Cell, Known};
-use crate::model::{Fault, RowKey};
+use crate::causality::Cell;
+use crate::model::Fault;
+use crate::replica::read::row_bounds;
+use crate::replica::region::RegionState;
+use crate::replica::region_table::Locked;
+use crate::replica::{Snapshot, Tap};
 use crate::storage::Space;
 
 /// A region as it was.
@@ -29,45 +28,7 @@ pub struct Copied {
 /// The rows of a copy.
 pub type CopiedRows = Box<dyn Iterator<Item = Result<(Bytes, Cell), Fault>> + Send>;
 
-/// Rows that are merged with nothing at once, at most.
-const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
-
-impl Replica {
-    /// Merges the next rows of a region's copy, in ascending order. `from` is where the previous
-    /// page ended; returns where this one ends. Local rows in that range that the copy lacks are
-    /// merged with an empty cell, since the copy may have seen the deletion of rows that another
-    /// copy brought. An empty page covers the rest of the region.
-    pub fn restore_rows(
-        &self,
-        region: Region,
-        from: &Bytes,
-        rows: LeafRows,
-        known: Known,
-    ) -> Result<Bytes, Fault> {
-        let (first, width) = span(self.partitions, region.partition);
-        let end = || RowKey::bound(region.db, first + width);
-        let to = rows
-            .last()
-            .map_or_else(end, |(last, _)| [&last[..], &[0]].concat().into());
-        let mut next = Some(from.clone().max(RowKey::bound(region.db, first)));
-        let named: BTreeMap<Bytes, Cell> = rows.into_iter().collect();
-        while let Some(from) = next {
-            let mut gone = LeafRows::new();
-            next = self.each_row(region, (&from, &to), usize::MAX, |row, cell| {
-                if gone.len() >= GONE {
-                    return ControlFlow::Break(());
-                }
-                if !named.contains_key(row) && cell.dots().any(|dot| known.contains(dot)) {
-                    gone.push((Bytes::copy_from_slice(row), Cell::default()));
-                }
-                ControlFlow::Continue(())
-            })?;
-            self.merge_rows(region, &gone, known)?;
-        }
-        self.merge_rows(region, &named.into_iter().collect::<LeafRows>(), known)?;
-        Ok(to)
-    }
-
+impl RowReader<'_> {
     /// Whether a row was deleted here: all versions in `said` were seen, and none is left.
     pub fn has_removed(&self, region: Region, row: &Bytes, said: &Cell) -> Result<bool, Fault> {
         let seen = self
@@ -116,7 +77,10 @@ impl Replica {
     }
 
     /// Locks a region, with all of it in the store; none if nothing is known of it.
-    pub(super) fn lock_stored(&self, region: Region) -> Result<Option<Locked<'_>>, Fault> {
+    pub(in crate::replica) fn lock_stored(
+        &self,
+        region: Region,
+    ) -> Result<Option<Locked<'_>>, Fault> {
         // Nearly all that is on its way is stored before the region's lock is taken, the rest under it.
         self.committer.commit_pending();
         self.intake.check_sound()?;
@@ -140,22 +104,18 @@ impl Replica {
         open_from: usize,
     ) -> Result<CopiedRows, Fault> {
         let pages = state.has_pages.then(|| self.pages.freeze()).transpose()?;
-        let (first, width) = span(self.partitions, region.partition);
-        let from = RowKey::bound(region.db, first);
-        let to = RowKey::bound(region.db, first + width);
+        let [from, to] = row_bounds(self.partitions, region);
         let stored = self.store.scroll(Space::Data, &from, &to);
         let clear = state.clear.clone();
         let mut hiding = Hiding::default();
         let rows = stored.filter_map(move |read| {
-            let shown = read
-                .map_err(|error| Fault::Store(error.to_string()))
-                .and_then(|(row, raw)| {
-                    let mut cell = hiding.shown(&row, &raw, clear.as_ref())?;
-                    if let Some((pages, cell)) = pages.as_ref().zip(cell.as_mut()) {
-                        pages.resolve(cell, open_from)?;
-                    }
-                    Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
-                });
+            let shown = read.map_err(Fault::from).and_then(|(row, raw)| {
+                let mut cell = hiding.shown(&row, &raw, clear.as_ref())?;
+                if let Some((pages, cell)) = pages.as_ref().zip(cell.as_mut()) {
+                    pages.resolve(cell, open_from)?;
+                }
+                Ok(cell.map(|cell| (Bytes::copy_from_slice(&row), cell)))
+            });
             shown.transpose()
         });
         Ok(Box::new(rows))

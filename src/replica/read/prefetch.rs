@@ -13,55 +13,55 @@ use std::hint::black_box;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::row_cache::AT_ONCE;
+use super::RowReader;
 use crate::base::id::{Db, Region};
 use crate::model::{Delta, RowKey};
-use crate::replica::Replica;
+use crate::replica::cache::row_cache::AT_ONCE;
 use crate::replica::region::leaf_of;
 use crate::ring::slot::Token;
 
-impl Replica {
+impl RowReader<'_> {
     /// Prefetches the cached rows and Merkle leaves of keys that a command is about to use.
-    pub fn look_at<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
+    pub fn prefetch<'k>(&self, db: Db, keys: impl IntoIterator<Item = &'k Bytes>) {
         let mut keys = keys.into_iter().map(|key| (Token::of(key), &key[..]));
         loop {
             let some: SmallVec<[_; AT_ONCE]> = keys.by_ref().take(AT_ONCE).collect();
             if some.is_empty() {
                 return;
             }
-            self.look_at_keys(db, &some, true);
+            self.prefetch_keys(db, &some, true);
         }
     }
 
     /// Like [`Replica::look_at`], for keys whose tokens are known. Only `writes` need the Merkle leaves.
-    pub fn look_at_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
+    pub fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(AT_ONCE) {
-            let stats = self.access_stats();
+            let stats = self.row_cache.access_stats();
             black_box(some.iter().fold(0, |seen, it| seen ^ stats.touch(db, it.1)));
-            self.row_cache.look_at(some.iter().map(|(token, key)| {
+            self.row_cache.prefetch(some.iter().map(|(token, key)| {
                 row.clear();
                 RowKey::put_head_at(db, *token, key, &mut row);
                 self.row_cache.hash(&row)
             }));
             if writes {
-                self.look_at_trees(some.iter().map(|(token, _)| (db, *token)));
+                self.prefetch_trees(some.iter().map(|(token, _)| (db, *token)));
             }
         }
     }
 
     /// Prefetches for a few deltas that are about to be applied: the first row of each.
-    pub fn look_at_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
+    pub fn prefetch_deltas<'d>(&self, deltas: impl Iterator<Item = &'d Delta> + Clone) {
         let rows = deltas.filter_map(|delta| Some((delta.region.db, &delta.rows.first()?.0)));
         let hashes = rows
             .clone()
             .filter_map(|(_, row)| Some(self.row_cache.hash(RowKey::kin(row)?)));
-        self.row_cache.look_at(hashes);
-        self.look_at_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
+        self.row_cache.prefetch(hashes);
+        self.prefetch_trees(rows.filter_map(|(db, row)| Some((db, RowKey::token_of(row)?))));
     }
 
     /// Prefetches the Merkle hashes that a change of these keys toggles.
-    fn look_at_trees(&self, keys: impl Iterator<Item = (Db, Token)>) {
+    fn prefetch_trees(&self, keys: impl Iterator<Item = (Db, Token)>) {
         let locked = |(db, token)| {
             let partition = self.partitions.of_token(token);
             let state = self.regions.peek(Region { db, partition })?;

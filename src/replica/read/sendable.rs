@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 
-use super::region::RegionState;
-use super::{LeafRows, Replica};
+use super::RowReader;
 use crate::base::id::Region;
 use crate::causality::cell::texts_of;
 use crate::causality::{Cell, Text, Version};
 use crate::model::{Fault, ReadText, RowSource};
+use crate::replica::LeafRows;
+use crate::replica::region::RegionState;
 
-impl Replica {
+impl RowReader<'_> {
     /// Gives the texts of versions of a locked region the form in which they are sent.
-    pub(super) fn make_sendable(
+    pub(in crate::replica) fn make_sendable(
         &self,
         state: &RegionState,
         versions: &mut [Version],
@@ -22,7 +23,7 @@ impl Replica {
 
     /// Does the same for rows that were read from the store without the lock. Their pages may have changed since, so a row
     /// that has any is read again: a sync may send any state of a row that is not older than its clock. Blocks.
-    pub(super) fn make_rows_sendable(
+    pub(in crate::replica) fn make_rows_sendable(
         &self,
         region: Region,
         rows: &mut LeafRows,

@@ -4,19 +4,19 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::Replica;
-use super::cache::row_cache::decode;
-use super::reclaim::sweep::MANY_ROWS;
+use super::RowReader;
+use super::walk::MANY_ROWS;
 use crate::base::id::Region;
 use crate::base::kind::RowRole;
 use crate::causality::{Cell, Clock};
 use crate::model::{Fault, RowKey};
+use crate::replica::cache::row_cache::decode;
 use crate::storage::Space;
 
-impl Replica {
+impl RowReader<'_> {
     /// Calls `each` with the visible rows from `from` to before `to`, ascending, until it breaks or `most` rows were read,
     /// hidden ones among them. Answers which row it did not come to, if there is one. Reads the store only.
-    pub(super) fn each_row(
+    pub(in crate::replica) fn each_row(
         &self,
         region: Region,
         (from, to): (&[u8], &[u8]),
@@ -34,7 +34,7 @@ impl Replica {
             let mut stopped = None;
             let mut fault = None;
             let mut passed = 0;
-            let visited = self.store.visit(Space::Data, &first, to, &mut |row, raw| {
+            self.store.visit(Space::Data, &first, to, &mut |row, raw| {
                 if is_index(row) {
                     passed += 1;
                     // They are the last rows of their key.
@@ -60,8 +60,7 @@ impl Replica {
                 left = left.saturating_sub(1);
                 stopped = step.is_break().then(|| Bytes::copy_from_slice(row));
                 step
-            });
-            visited.map_err(|error| Fault::Store(error.to_string()))?;
+            })?;
             if let Some(fault) = fault {
                 return Err(fault);
             }
@@ -76,10 +75,7 @@ impl Replica {
     fn hiding_at(&self, from: &[u8], clear: Option<&Clock>) -> Result<Hiding, Fault> {
         let mut hiding = Hiding::default();
         if let Some(head) = RowKey::head_of(from)
-            && let Some(raw) = self
-                .store
-                .get(Space::Data, &head)
-                .map_err(|error| Fault::Store(error.to_string()))?
+            && let Some(raw) = self.store.get(Space::Data, &head)?
         {
             hiding.shown(&head, &raw, clear)?;
         }

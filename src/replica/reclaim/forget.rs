@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::Reclaimer;
 use crate::base::id::Region;
 use crate::base::invariant::enforce;
 use crate::model::Fault;
@@ -53,11 +54,13 @@ impl Replica {
             region,
         }
     }
+}
 
+impl Reclaimer<'_> {
     /// Regions of which something is known here though this node does not own them: it has stood in for an owner.
     pub fn regions_outside(&self, owns: impl Fn(Region) -> bool) -> Vec<Region> {
         let holds = |state: &RegionState| !state.clock.is_empty() || state.clear.is_some();
-        let outside = self.regions().filter(|region| !owns(*region));
+        let outside = self.regions.all().filter(|region| !owns(*region));
         outside
             .filter(|region| {
                 self.regions
@@ -97,13 +100,13 @@ impl Replica {
             return Ok(None);
         }
         self.observer.note_region(region);
-        let rows = self.stored_rows(region)?;
+        let rows = self.reader.stored_rows(region)?;
         let mut pages = PageChanges::default();
         for row in rows
             .iter()
             .filter(|row| state.has_pages && may_be_paged(row))
         {
-            pages.free_all(&*self.rows(&state).with_hidden(row)?);
+            pages.free_all(&*self.reader.rows(&state).with_hidden(row)?);
         }
         let after = state.forgotten();
         enforce!(
@@ -128,7 +131,7 @@ impl Replica {
         // Cache the rows as blank instead of evicting them: a miss would find them in the store
         // until the deletion is committed.
         for row in rows {
-            self.cache_row(
+            self.apply_path.cache_row(
                 &mut state,
                 Change::remove(Space::Data, row),
                 Arc::default(),

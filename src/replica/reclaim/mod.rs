@@ -3,7 +3,52 @@
 
 pub(super) mod expiry_index;
 pub(super) mod forget;
-pub(super) mod room;
 pub(super) mod shedding;
 pub(super) mod sweep;
+pub(super) mod value_space;
 pub(super) mod victims;
+
+use std::sync::Arc;
+
+use crate::causality::context::Sealer;
+use crate::replica::apply::ApplyPath;
+use crate::replica::observer::ObserverSlot;
+use crate::replica::region_table::RegionTable;
+use crate::replica::{IntakeGate, Pages, Replica, RowReader};
+use crate::ring::partition::Partitions;
+use crate::storage::{Committer, Store};
+
+/// Finds expired keys, purges hidden rows and frees memory. It issues no dots.
+pub struct Reclaimer<'a> {
+    reader: RowReader<'a>,
+    apply_path: ApplyPath<'a>,
+    store: &'a dyn Store,
+    committer: &'a Committer,
+    partitions: Partitions,
+    sealer: &'a Sealer,
+    regions: &'a RegionTable,
+    pages: &'a Arc<Pages>,
+    intake: &'a IntakeGate,
+    pins: &'a forget::Pins,
+    observer: &'a ObserverSlot,
+    overgrown: &'a value_space::Overgrown,
+}
+
+impl Replica {
+    pub fn reclaimer(&self) -> Reclaimer<'_> {
+        Reclaimer {
+            reader: self.reader(),
+            apply_path: self.apply_path(),
+            store: &*self.store,
+            committer: &self.committer,
+            partitions: self.partitions,
+            sealer: &self.sealer,
+            regions: &self.regions,
+            pages: &self.pages,
+            intake: &self.intake,
+            pins: &self.pins,
+            observer: &self.observer,
+            overgrown: &self.overgrown,
+        }
+    }
+}

@@ -8,10 +8,10 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::Reclaimer;
 use super::expiry_index::{DEADLINE_BYTES, end_of};
 use crate::base::id::Region;
 use crate::model::{Fault, RowKey};
-use crate::replica::Replica;
 use crate::replica::region::{leaf_of, tokens_of_leaf};
 use crate::ring::slot::Token;
 
@@ -22,12 +22,12 @@ const VISITED_KEYS: usize = if cfg!(test) { 3 } else { 8_192 };
 /// Keys with range tombstones that a region lists after it has shed them, and that it finds again at a time.
 const LISTED: (usize, usize) = if cfg!(test) { (1, 2) } else { (64, 1_024) };
 
-impl Replica {
+impl Reclaimer<'_> {
     /// Spills deadlines if all regions together have more than suits a row cache of so many bytes.
     pub fn spill_deadlines(&self, cache_bytes: u64) {
         let most = usize::try_from(cache_bytes / ONE_IN / DEADLINE_BYTES).unwrap_or(usize::MAX);
         let entries = |region| Some((region, self.regions.peek(region)?.expiry_index.entries()));
-        let mut regions: Vec<(Region, usize)> = self.regions().filter_map(entries).collect();
+        let mut regions: Vec<(Region, usize)> = self.regions.all().filter_map(entries).collect();
         // From the smallest on, each keeps up to an equal part of what those before have left.
         regions.sort_by_key(|(_, entries)| *entries);
         let mut left = most;
@@ -63,18 +63,19 @@ impl Replica {
             self.committer.commit_pending();
             let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf);
             let (mut earliest, mut last, mut next) = (u64::MAX, None, None);
-            self.walk(region, first.max(from), end, |token, _, cell| {
-                if last.replace(token) != Some(token) && is_enough(&due, visited) {
-                    next = Some(token.raw());
-                    return ControlFlow::Break(());
-                }
-                let end = end_of(cell).unwrap_or(u64::MAX);
-                // Also of a key that is due: reaping it may fail.
-                earliest = earliest.min(end);
-                due.extend((end < now).then_some(token));
-                visited += 1;
-                ControlFlow::Continue(())
-            })?;
+            self.reader
+                .walk(region, first.max(from), end, |token, _, cell| {
+                    if last.replace(token) != Some(token) && is_enough(&due, visited) {
+                        next = Some(token.raw());
+                        return ControlFlow::Break(());
+                    }
+                    let end = end_of(cell).unwrap_or(u64::MAX);
+                    // Also of a key that is due: reaping it may fail.
+                    earliest = earliest.min(end);
+                    due.extend((end < now).then_some(token));
+                    visited += 1;
+                    ControlFlow::Continue(())
+                })?;
             let mut state = self.regions.lock(region);
             state.expiry_index.end_visit(leaf, earliest, next);
         }
@@ -84,7 +85,8 @@ impl Replica {
     /// Lets go of what regions remember about their collections: for when the row cache has nothing left to give.
     pub fn shed(&self) {
         for mut state in self
-            .regions()
+            .regions
+            .all()
             .filter_map(|region| self.regions.peek(region))
         {
             // The last one may be being counted.
@@ -102,12 +104,12 @@ impl Replica {
             let state = self.regions.peek(*region);
             state.is_some_and(|mut it| it.ended.is_empty() && std::mem::take(&mut it.has_unlisted))
         };
-        let Some(region) = self.regions().find(is_next) else {
+        let Some(region) = self.regions.all().find(is_next) else {
             return Ok(());
         };
         self.committer.commit_pending();
         let mut found: Vec<Bytes> = Vec::new();
-        let walked = self.walk(region, 0, u64::MAX, |_, key, cell| {
+        let walked = self.reader.walk(region, 0, u64::MAX, |_, key, cell| {
             found.extend(cell.is_ended().then(|| RowKey::head(region.db, &key)));
             if found.len() < LISTED.1 {
                 ControlFlow::Continue(())

@@ -4,9 +4,10 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::Reclaimer;
 use crate::base::id::Region;
 use crate::model::{Fault, RowSource};
-use crate::replica::{Intake, Replica};
+use crate::replica::Intake;
 
 /// Rows that had large values in them at the start.
 #[derive(Default)]
@@ -18,14 +19,14 @@ impl Overgrown {
     }
 }
 
-impl Replica {
+impl Reclaimer<'_> {
     /// Whether [`Replica::reclaim_room`] has anything to do.
-    pub fn has_room_to_reclaim(&self) -> bool {
+    pub fn has_space_to_reclaim(&self) -> bool {
         self.pages.has_garbage() || !self.overgrown.0.lock().is_empty()
     }
 
     /// Takes one turn at it; says whether the next one should follow at once. Blocks.
-    pub fn reclaim_room(&self) -> Result<bool, Fault> {
+    pub fn reclaim_space(&self) -> Result<bool, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         if self.pages.reclaim()? {
             return Ok(true);
@@ -37,10 +38,10 @@ impl Replica {
             return Ok(false);
         };
         let mut state = self.regions.lock(region);
-        let cell = self.rows(&state).head(&row)?;
+        let cell = self.reader.rows(&state).head(&row)?;
         if self.pages.concerns(&cell) {
-            let same = self.row_update(region, row, cell.clone(), cell)?;
-            self.pass(&mut state, region, [same].into(), Default::default(), None)?;
+            self.apply_path
+                .rewrite_row(&mut state, region, row, (cell.clone(), cell))?;
         }
         Ok(true)
     }

@@ -8,13 +8,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::Reclaimer;
 use crate::base::eviction::{EvictionOrder, EvictionPolicy, EvictionRules};
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Cell;
 use crate::causality::expiry::of_whole;
-use crate::model::look::{kind_of_head, written_ms};
+use crate::model::read_keys::{kind_of_head, written_ms};
 use crate::model::{RowKey, Visible};
 use crate::replica::Replica;
 use crate::replica::cache::usage_table::{INITIAL_COUNT, decay_in};
@@ -76,7 +77,7 @@ pub struct VictimPicker {
     rng: Rng,
 }
 
-impl Replica {
+impl Reclaimer<'_> {
     /// The size of a region; `None` if it is locked, even after the usual time if the caller `waits`.
     pub fn size(&self, region: Region, waits: bool) -> Option<RegionSize> {
         let size = |state: &RegionState| {
@@ -161,7 +162,7 @@ impl VictimPicker {
         let (mut found, db) = (Vec::new(), region.db);
         let cursor = self.cursors.entry(region).or_default();
         for (from, to) in [(*cursor, u64::MAX), (0, *cursor)] {
-            let walked = replica.walk(region, from, to, |token, key, head| {
+            let walked = replica.reader().walk(region, from, to, |token, key, head| {
                 *cursor = token.raw() + 1;
                 left -= u64::from(kind_of_head(head, 0).is_some());
                 if let Some(rank) = rank(replica, (db, &key, head), rules, now, &mut self.rng) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::MOST_RESERVED;
+use super::{MOST_RESERVED, StepEvaluator};
 use crate::base::budget::Budget;
 use crate::base::id::{Db, Region};
 use crate::base::stream_settings::StreamSettings;
@@ -16,19 +16,19 @@ use crate::causality::{Cell, Clock, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::look::{PAGE, RowPage, kind_of_head};
+use crate::model::read_keys::{PAGE, RowPage, kind_of_head};
 use crate::model::row::after;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};
 use crate::replica::cache::region_rows::RegionRows;
+use crate::replica::long_work::Access;
 use crate::replica::long_work::{Effort, ROW_BYTES, Stop};
-use crate::replica::reservation::Access;
-use crate::replica::{Demand, Length, Replica};
+use crate::replica::{Demand, Length};
 use crate::storage::Space;
 
 /// Locks or reservations, never both: a reservation needs its region's lock to end.
 pub(super) struct HeldRegions<'a> {
-    replica: &'a Replica,
+    evaluator: &'a StepEvaluator<'a>,
     demand: Demand<'a>,
     pub states: BTreeMap<Region, Access<'a>>,
     entered: Vec<Region>,
@@ -44,14 +44,14 @@ pub(super) struct HeldRegions<'a> {
 
 impl<'a> HeldRegions<'a> {
     pub fn new(
-        replica: &'a Replica,
+        evaluator: &'a StepEvaluator<'a>,
         demand: Demand<'a>,
         used: Option<&'a RefCell<Vec<KeyId>>>,
     ) -> Self {
         let mut effort = Effort::default();
         effort.allow_stops(demand.length == Length::Unknown, demand.may_refuse);
         HeldRegions {
-            replica,
+            evaluator,
             // Each region would claim the growth of the whole thread.
             demand: Demand {
                 may_refuse: false,
@@ -75,23 +75,23 @@ impl<'a> HeldRegions<'a> {
             self.contended.get_or_insert(region);
             return Err(Fault::Stopped);
         };
-        self.replica.intake.check_stored(&state)?;
+        self.evaluator.intake.check_stored(&state)?;
         self.states.insert(region, state);
         self.entered.push(region);
         Ok(())
     }
 
     fn acquire(&self, region: Region) -> Option<Access<'a>> {
-        let (replica, Demand { keys, length, .. }) = (self.replica, self.demand);
+        let (evaluator, Demand { keys, length, .. }) = (self.evaluator, self.demand);
         let in_order = self
             .states
             .last_key_value()
             .is_none_or(|(last, _)| *last < region);
         if self.states.is_empty() || length == Length::Long {
             // If a script keeps it busy, the wait before the next start reports that.
-            return in_order.then(|| replica.access(region, self.demand).ok())?;
+            return in_order.then(|| evaluator.regions.access(region, self.demand).ok())?;
         }
-        let mut state = replica.regions.lock_further(region, keys, in_order)?;
+        let mut state = evaluator.regions.lock_further(region, keys, in_order)?;
         state.effort.allow_stops(length == Length::Unknown, false);
         Some(Access::Locked(state))
     }
@@ -119,7 +119,7 @@ impl<'a> HeldRegions<'a> {
 
     /// Counts rows of any region. A step may be long although it is short in each: others then wait for it without a thread.
     pub fn spend(&mut self, rows: usize) -> Result<(), Fault> {
-        let long_work = &self.replica.long_work;
+        let long_work = self.evaluator.long_work;
         self.effort.spend(rows, long_work)?;
         let share = self.effort.rows() / self.entered.len().clamp(1, MOST_RESERVED);
         while long_work.is_long(share)
@@ -140,15 +140,16 @@ impl<'a> HeldRegions<'a> {
     }
 
     fn rows_around(&mut self, row: &[u8]) -> Result<RegionRows<'_>, Fault> {
-        let replica = self.replica;
-        let region = RowKey::region_of(row, replica.partitions).filter(|it| replica.knows(*it));
+        let evaluator = self.evaluator;
+        let region =
+            RowKey::region_of(row, evaluator.partitions).filter(|it| evaluator.regions.knows(*it));
         let region = region.ok_or_else(|| Fault::Store("a row key of no region".into()))?;
         if let Some(mut used) = self.used.map(RefCell::borrow_mut)
             && let Some(key) = KeyId::of_row(row).filter(|key| used.last() != Some(key))
         {
             used.push(key);
         }
-        Ok(replica.rows(self.state(region)?))
+        Ok(evaluator.reader.rows(self.state(region)?))
     }
 }
 
@@ -190,30 +191,32 @@ impl RowSource for HeldRegions<'_> {
 
     fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
         self.spend(1 + range.len() / ROW_BYTES)?;
-        self.replica.pages.read(paged, range)
+        self.evaluator.pages.read(paged, range)
     }
 
     fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
-        self.replica.pages.open(paged)
+        self.evaluator.pages.open(paged)
     }
 
     fn text_sizes(&self) -> TextSizes {
-        self.replica.pages.sizes()
+        self.evaluator.pages.sizes()
     }
 
     fn budget(&self) -> Option<Arc<Budget>> {
-        Some(self.replica.pages.budget().clone())
+        Some(self.evaluator.pages.budget().clone())
     }
 
     fn clock(&self, head: &[u8]) -> Clock {
-        let region = RowKey::region_of(head, self.replica.partitions);
+        let region = RowKey::region_of(head, self.evaluator.partitions);
         let state = region.and_then(|region| self.states.get(&region));
         state.map(|state| state.clock.clone()).unwrap_or_default()
     }
 
     fn enter(&mut self, region: Region, moment: Moment) -> Result<DraftContext, Fault> {
-        let replica = self.replica;
-        Ok(replica.draft_context(self.state(region)?, region, moment))
+        let partitions = self.evaluator.partitions;
+        Ok(self
+            .state(region)?
+            .draft_context(region, partitions, moment))
     }
 
     fn keys_of(&mut self, db: Db, most: usize) -> Result<Option<Vec<Bytes>>, Fault> {
@@ -221,15 +224,14 @@ impl RowSource for HeldRegions<'_> {
         if self.used.is_some() {
             return Ok(None);
         }
-        let (replica, mut keys) = (self.replica, Vec::new());
-        for partition in replica.partitions.iter() {
+        let (evaluator, mut keys) = (self.evaluator, Vec::new());
+        for partition in evaluator.partitions.iter() {
             self.state(Region { db, partition })?;
         }
-        replica.committer.commit_pending();
+        evaluator.committer.commit_pending();
         let (mut from, end) = (RowKey::bound(db, 0), RowKey::bound(db, u64::MAX));
         while keys.len() <= most {
-            let page = replica.store.range(Space::Data, &from, &end, PAGE);
-            let page = page.map_err(|error| Fault::Store(error.to_string()))?;
+            let page = evaluator.store.range(Space::Data, &from, &end, PAGE)?;
             let Some((last, _)) = page.last() else { break };
             from =
                 RowKey::head_of(last).map_or_else(|| after(last), |head| RowKey::after_key(&head));
@@ -249,26 +251,29 @@ impl RowSource for HeldRegions<'_> {
     }
 
     fn chance(&mut self) -> u64 {
-        self.replica.row_cache.chance()
+        self.evaluator.row_cache.chance()
     }
 
     fn stream_settings(&self) -> StreamSettings {
-        self.replica.row_cache.stream_settings()
+        self.evaluator.row_cache.stream_settings()
     }
 
     fn allows_module_types(&self) -> bool {
-        self.replica.allows_module_types()
+        self.evaluator.row_cache.allows_module_types()
     }
 
     fn compact_limits(&self) -> CompactLimits {
-        self.replica.row_cache.compact_limits()
+        self.evaluator.row_cache.compact_limits()
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.replica.access_stats().of(db, key, now)
+        self.evaluator.row_cache.access_stats().of(db, key, now)
     }
 
     fn restore_usage(&self, db: Db, key: &[u8], now: u64, usage: KeyUsage) {
-        self.replica.access_stats().restore(db, key, now, usage);
+        self.evaluator
+            .row_cache
+            .access_stats()
+            .restore(db, key, now, usage);
     }
 }

@@ -3,16 +3,16 @@
 
 use std::cell::RefCell;
 
-use super::StepScope;
+use super::{StepEvaluator, StepScope};
 use crate::base::id::Region;
 use crate::causality::{Dot, Moment};
 use crate::model::intent::{DotSource, KeyId, delta_of, mark};
 use crate::model::{Delta, Draft, Fault, KeySet};
+use crate::replica::Intake;
 use crate::replica::cache::region_rows::RegionRows;
 use crate::replica::region::RegionState;
-use crate::replica::{Intake, Replica};
 
-impl Replica {
+impl StepEvaluator<'_> {
     /// Runs `change` over a draft of any keys, and adds the keys that it uses to `used`. Unless it changes nothing, returns a
     /// delta with its last dot for each region that it holds. `change` may be started over.
     pub fn draft_step<T, E: From<Fault>>(
@@ -62,7 +62,7 @@ impl Replica {
         let state = self
             .regions
             .lock_for(key.region(self.partitions), &|| KeySet::from_iter([key.1]))?;
-        read(&mut self.rows(&state))
+        read(&mut self.reader.rows(&state))
     }
 
     /// Issues `count` dots of a region to a draft on another node.

@@ -5,25 +5,33 @@
 //! when every differing row of the whole region has been merged is that first clock joined. What a snapshot's clock
 //! says is in the store before the snapshot leaves, so that rows read later are never older than the clock.
 
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::AntiEntropy;
 use super::in_flight::SyncsInFlight;
 use super::region_snapshot::Snapshot;
 use crate::base::id::{Db, Partition, Region};
 use crate::base::invariant::enforce;
-use crate::causality::{Cell, Known};
-use crate::model::{Fault, RowKey};
+use crate::causality::{Cell, Dot, Known, RowAnswer, RowChange};
+use crate::model::{Fault, KeySet, RowKey, RowSource};
+use crate::replica::Intake;
 use crate::replica::doubt::{clock_names_unissued, peer_names_unissued};
+use crate::replica::read::row_bounds;
 use crate::replica::region::leaf_of;
-use crate::replica::{Intake, Replica};
 use crate::storage::Ticket;
 use crate::storage::tree::BRANCHES;
+
+/// Rows that are merged with nothing at once, at most.
+const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
 /// Rows of leaves, ascending.
 pub type LeafRows = Vec<(Bytes, Cell)>;
 
-impl Replica {
+impl AntiEntropy<'_> {
     /// A region's clock and tree, with the ticket after which the store has all that the clock says.
     pub fn snapshot(&self, region: Region) -> Result<(Snapshot, Ticket), Fault> {
         self.intake.check_sound()?;
@@ -75,9 +83,10 @@ impl Replica {
 
     /// The incarnation of a region.
     pub fn incarnation(&self, region: Region) -> u64 {
-        self.regions
-            .existing(region)
-            .map_or_else(|| self.identity.life().nonce, |state| state.incarnation)
+        self.regions.existing(region).map_or_else(
+            || self.identity.incarnation().nonce,
+            |state| state.incarnation,
+        )
     }
 
     /// Merges rows of a peer, given what the peer knew when the sync began. The rows were read in the incarnation of that
@@ -95,7 +104,8 @@ impl Replica {
             self.identity
                 .refuse_unissued(&state, || peer_names_unissued(&state, theirs, peer))?;
             changed += u64::from(
-                self.merge_locked(&mut state, region, row, theirs, peer)?
+                self.apply_path
+                    .merge_locked(&mut state, region, row, theirs, peer)?
                     .is_some(),
             );
         }
@@ -151,7 +161,7 @@ impl Replica {
         if let Some(clear) = &peer.clear
             && !state.clock.covers(clear)
         {
-            self.receive_clear(&mut state, region, clear)?;
+            self.apply_path.receive_clear(&mut state, region, clear)?;
         }
         if !state.clock.covers(&peer.clock) {
             state.learn();
@@ -161,6 +171,93 @@ impl Replica {
             state.syncs_in_flight.note_gone(&news);
             state.clock.join(&peer.clock);
         }
-        self.write_record(&mut state, region).map(Some)
+        self.apply_path.write_record(&mut state, region).map(Some)
+    }
+
+    /// Answers a peer that names the dots of its cell of a row.
+    pub fn answer(&self, region: Region, row: &Bytes, theirs: &[Dot]) -> Result<RowAnswer, Fault> {
+        self.intake.check_sound()?;
+        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
+        self.identity
+            .refuse_unissued(&state, || theirs.iter().any(|dot| state.is_unissued(*dot)))?;
+        let cell = self.reader.rows(&state).head(row)?;
+        let hides = self.reader.hides(&state, row)?;
+        let known = Known {
+            clock: &state.clock,
+            clear: hides.as_ref(),
+        };
+        let mut answer = cell.answer(known, theirs);
+        self.reader.make_sendable(&state, &mut answer.change.new)?;
+        Ok(answer)
+    }
+
+    /// What to send back to a peer that answered about a row, once its answer has been applied.
+    pub fn reply(
+        &self,
+        region: Region,
+        row: &Bytes,
+        answer: &RowAnswer,
+    ) -> Result<RowChange, Fault> {
+        let state = self.regions.lock_for(region, &|| KeySet::of_row(row))?;
+        let cell = self.reader.rows(&state).head(row)?;
+        let hides = self.reader.hides(&state, row)?;
+        let known = Known {
+            clock: &state.clock,
+            clear: hides.as_ref(),
+        };
+        let mut change = cell.reply(known, answer);
+        self.reader.make_sendable(&state, &mut change.new)?;
+        Ok(change)
+    }
+
+    /// Merges the next rows of a region's copy, in ascending order. `from` is where the previous
+    /// page ended; returns where this one ends. Local rows in that range that the copy lacks are
+    /// merged with an empty cell, since the copy may have seen the deletion of rows that another
+    /// copy brought. An empty page covers the rest of the region.
+    pub fn restore_rows(
+        &self,
+        region: Region,
+        from: &Bytes,
+        rows: LeafRows,
+        known: Known,
+    ) -> Result<Bytes, Fault> {
+        let [start, end] = row_bounds(self.partitions, region);
+        let to = rows
+            .last()
+            .map_or(end, |(last, _)| [&last[..], &[0]].concat().into());
+        let mut next = Some(from.clone().max(start));
+        let named: BTreeMap<Bytes, Cell> = rows.into_iter().collect();
+        while let Some(from) = next {
+            let is_named = |row: &[u8]| named.contains_key(row);
+            let (gone, rest) =
+                self.deleted_by(known, region, (&from, &to), usize::MAX, is_named)?;
+            next = rest;
+            self.merge_rows(region, &gone, known)?;
+        }
+        self.merge_rows(region, &named.into_iter().collect::<LeafRows>(), known)?;
+        Ok(to)
+    }
+
+    /// Reads up to `most` rows, and returns an empty cell for each row that the peer has seen and does not hold. Also returns the row
+    /// at which to continue.
+    pub(super) fn deleted_by(
+        &self,
+        peer: Known,
+        region: Region,
+        range: (&[u8], &[u8]),
+        most: usize,
+        peer_holds: impl Fn(&[u8]) -> bool,
+    ) -> Result<(LeafRows, Option<Bytes>), Fault> {
+        let mut gone = LeafRows::new();
+        let rest = self.reader.each_row(region, range, most, |row, cell| {
+            if gone.len() >= GONE {
+                return ControlFlow::Break(());
+            }
+            if !peer_holds(row) && cell.dots().any(|dot| peer.contains(dot)) {
+                gone.push((Bytes::copy_from_slice(row), Cell::default()));
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok((gone, rest))
     }
 }

@@ -5,14 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::cache::row_cache::decode;
-use super::pages::may_be_paged;
-use super::region::span;
-use super::{Intake, Replica};
+use super::AntiEntropy;
 use crate::base::id::Region;
 use crate::causality::{Cell, Text, Version};
-use crate::model::{Fault, ReadText, RowKey, RowSource};
-use crate::storage::{Damage, DamagedPart, Space};
+use crate::model::{Fault, ReadText, RowSource};
+use crate::replica::Intake;
+use crate::replica::cache::row_cache::decode;
+use crate::replica::pages::may_be_paged;
+use crate::replica::read::row_bounds;
+use crate::storage::{DamagedPart, Space};
 
 /// Bytes of rows that one step of a search reads.
 const STEP_BYTES: usize = 256 << 10;
@@ -28,22 +29,16 @@ pub struct LargeRows {
     pub next: Option<Bytes>,
 }
 
-impl Replica {
-    /// What is known to be damaged here.
-    pub fn damage(&self) -> &Damage {
-        self.pages.damage()
-    }
-
+impl AntiEntropy<'_> {
     /// Searches a region for large values, beginning at the row `from`. Blocks.
     pub fn large_rows(&self, region: Region, from: Bytes) -> Result<LargeRows, Fault> {
         let (mut found, mut fault) = (LargeRows::default(), None);
         if !self.regions.existing(region).is_some_and(|it| it.has_pages) {
             return Ok(found);
         }
-        let (first, width) = span(self.partitions, region.partition);
-        let from = from.max(RowKey::bound(region.db, first));
-        let to = RowKey::bound(region.db, first + width);
-        let visited = self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
+        let [start, to] = row_bounds(self.partitions, region);
+        let from = from.max(start);
+        self.store.visit(Space::Data, &from, &to, &mut |row, raw| {
             if found.bytes >= STEP_BYTES {
                 found.next = Some(Bytes::copy_from_slice(row));
                 return ControlFlow::Break(());
@@ -60,15 +55,14 @@ impl Replica {
                 _ => {}
             }
             ControlFlow::Continue(())
-        });
-        visited.map_err(|error| Fault::Store(error.to_string()))?;
+        })?;
         fault.map_or(Ok(found), Err)
     }
 
     /// Opens the large values of a row. Blocks.
     pub fn open_large(&self, region: Region, row: &Bytes) -> Result<Vec<Text>, Fault> {
         let state = self.regions.lock(region);
-        let mut rows = self.rows(&state);
+        let mut rows = self.reader.rows(&state);
         let cell = rows.head(row)?;
         let large = cell.texts().filter(|text| text.paged().is_some());
         large.map(|text| rows.open_text(text)).collect()
@@ -76,10 +70,15 @@ impl Replica {
 
     /// Gives the damaged versions of a row the bytes that they have among a peer's `copies`. Returns whether none is left.
     /// Blocks.
-    pub fn mend(&self, region: Region, row: Bytes, copies: &[Version]) -> Result<bool, Fault> {
+    pub fn repair_values(
+        &self,
+        region: Region,
+        row: Bytes,
+        copies: &[Version],
+    ) -> Result<bool, Fault> {
         self.intake.check_takes(Intake::Removals)?;
         let mut state = self.regions.lock(region);
-        let before = self.rows(&state).head(&row)?;
+        let before = self.reader.rows(&state).head(&row)?;
         let mut after = Cell::clone(&before);
         let (mut damaged, mut replaced) = (0, 0);
         for (dot, text) in after.dots_and_texts_mut() {
@@ -97,14 +96,8 @@ impl Replica {
             }
         }
         if replaced > 0 {
-            let update = self.row_update(region, row, before, Arc::new(after))?;
-            self.pass(
-                &mut state,
-                region,
-                [update].into(),
-                Default::default(),
-                None,
-            )?;
+            self.apply_path
+                .rewrite_row(&mut state, region, row, (before, Arc::new(after)))?;
             crate::metrics::VALUES_REPAIRED.add(replaced);
         }
         Ok(replaced == damaged)

@@ -1,9 +1,51 @@
 //! A replica's part in anti-entropy: snapshots, Merkle tree leaves, range digests and syncs in flight.
 
 pub(super) mod compare;
+pub(super) mod damaged_values;
 pub(super) mod in_flight;
 pub(super) mod proof;
 pub(super) mod pulling;
 pub(super) mod range_digests;
 pub(super) mod region_snapshot;
 pub(super) mod weight;
+
+use std::sync::Arc;
+
+use crate::replica::apply::ApplyPath;
+use crate::replica::region_table::RegionTable;
+use crate::replica::{Identity, IntakeGate, Pages, Replica, RowReader};
+use crate::ring::partition::Partitions;
+use crate::storage::{Committer, Store};
+
+/// Compares a replica's rows with those of a peer or a backup, and merges the differences.
+pub struct AntiEntropy<'a> {
+    reader: RowReader<'a>,
+    apply_path: ApplyPath<'a>,
+    store: &'a dyn Store,
+    committer: &'a Committer,
+    partitions: Partitions,
+    hash_seed: u64,
+    regions: &'a RegionTable,
+    pages: &'a Arc<Pages>,
+    identity: &'a Identity,
+    intake: &'a IntakeGate,
+    missed: &'a proof::MissedRows,
+}
+
+impl Replica {
+    pub fn anti_entropy(&self) -> AntiEntropy<'_> {
+        AntiEntropy {
+            reader: self.reader(),
+            apply_path: self.apply_path(),
+            store: &*self.store,
+            committer: &self.committer,
+            partitions: self.partitions,
+            hash_seed: self.hash_seed,
+            regions: &self.regions,
+            pages: &self.pages,
+            identity: &self.identity,
+            intake: &self.intake,
+            missed: &self.missed,
+        }
+    }
+}

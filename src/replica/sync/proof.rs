@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+use super::AntiEntropy;
 use crate::base::id::Region;
 use crate::causality::{Clock, Dot};
 use crate::metrics;
 use crate::model::Fault;
-use crate::replica::Replica;
 use crate::storage::tree::LEAVES_PER_BRANCH;
 
 /// Rows that are read for one answer, and named in it, at most.
@@ -41,7 +41,7 @@ pub struct HeldVersions {
 #[derive(Default)]
 pub(in crate::replica) struct MissedRows(AtomicU64);
 
-impl Replica {
+impl AntiEntropy<'_> {
     /// What lives here of the versions that `due` names, in some leaves of a region; in rows from `from` on.
     pub fn held(
         &self,
@@ -59,17 +59,19 @@ impl Replica {
                 continue;
             }
             let first = from.max(&key_range.from);
-            next = self.each_row(region, (first, &key_range.to), left, |row, cell| {
-                if rows.len() >= NAMED {
-                    return ControlFlow::Break(());
-                }
-                left = left.saturating_sub(1);
-                let dots: Vec<Dot> = cell.dots().filter(|dot| due.contains(*dot)).collect();
-                if !dots.is_empty() {
-                    rows.push((Bytes::copy_from_slice(row), dots));
-                }
-                ControlFlow::Continue(())
-            })?;
+            next = self
+                .reader
+                .each_row(region, (first, &key_range.to), left, |row, cell| {
+                    if rows.len() >= NAMED {
+                        return ControlFlow::Break(());
+                    }
+                    left = left.saturating_sub(1);
+                    let dots: Vec<Dot> = cell.dots().filter(|dot| due.contains(*dot)).collect();
+                    if !dots.is_empty() {
+                        rows.push((Bytes::copy_from_slice(row), dots));
+                    }
+                    ControlFlow::Continue(())
+                })?;
             if next.is_some() {
                 break;
             }

@@ -37,13 +37,13 @@ impl Replica {
 
 impl Pulling {
     /// None if the region was forgotten meanwhile.
-    fn with<T>(&self, look: impl FnOnce(&Pull) -> T) -> Option<T> {
+    fn with<T>(&self, read: impl FnOnce(&Pull) -> T) -> Option<T> {
         self.replica
             .regions
             .lock(self.region)
             .syncs_in_flight
             .of(&self.peer)
-            .map(look)
+            .map(read)
     }
 
     /// Records that every version that was due has arrived. [`Replica::join`] insists on it.
@@ -97,13 +97,15 @@ impl Pulling {
         let versions = versions
             .iter()
             .filter(|version| lacking.contains(&version.dot));
-        self.replica.put_back(self.region, row, versions)
+        self.replica
+            .apply_path()
+            .put_back(self.region, row, versions)
     }
 
     fn lacking(&self, row: &Bytes, dots: impl Iterator<Item = Dot>) -> Result<Vec<Dot>, Fault> {
         let state = self.replica.regions.lock(self.region);
-        let cell = self.replica.rows(&state).head(row)?;
-        let hides = self.replica.hides(&state, row)?;
+        let cell = self.replica.reader().rows(&state).head(row)?;
+        let hides = self.replica.reader().hides(&state, row)?;
         let Some(pull) = state.syncs_in_flight.of(&self.peer) else {
             return Ok(Vec::new());
         };

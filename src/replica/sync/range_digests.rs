@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+use super::AntiEntropy;
 use super::compare::LeafRows;
 use super::weight::{cost, weigh};
 use crate::base::id::Region;
@@ -33,8 +34,6 @@ const CUTS: usize = if cfg!(test) { 2 } else { 8 };
 const READ: usize = if cfg!(test) { 16 } else { 1 << 15 };
 /// Most bytes of a request in memory, row keys included. On the wire it is much smaller.
 const SAID: usize = 64 << 10;
-/// Rows that are merged with nothing at once, at most.
-const GONE: usize = if cfg!(test) { 2 } else { 1 << 10 };
 
 /// A half-open range of row keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -235,7 +234,7 @@ impl Comparison {
                 }
                 Some(Left::Unsaid(piece)) => vec![piece],
                 Some(Left::Unread(key_range)) => {
-                    let (pieces, rest) = replica.cut(region, key_range)?;
+                    let (pieces, rest) = replica.anti_entropy().cut(region, key_range)?;
                     // Much was read then, hidden rows among it.
                     read += if rest.is_some() { READ } else { 0 };
                     self.left.extend(rest.map(Left::Unread));
@@ -265,17 +264,8 @@ impl Comparison {
         at: KeyRange,
         theirs: &Snapshot,
     ) -> Result<Next, Fault> {
-        let mut rows = LeafRows::new();
-        let known = theirs.known();
-        let rest = replica.each_row(region, (&at.from, &at.to), READ, |row, cell| {
-            if rows.len() >= GONE {
-                return ControlFlow::Break(());
-            }
-            if cell.dots().any(|dot| known.contains(dot)) {
-                rows.push((Bytes::copy_from_slice(row), Cell::default()));
-            }
-            ControlFlow::Continue(())
-        })?;
+        let (sync, known) = (replica.anti_entropy(), theirs.known());
+        let (rows, rest) = sync.deleted_by(known, region, (&at.from, &at.to), READ, |_| false)?;
         self.left
             .extend(rest.map(|from| Left::Gone(KeyRange { from, to: at.to })));
         Ok(Next::Merge(rows))
@@ -283,20 +273,20 @@ impl Comparison {
 
     /// Processes the peer's answer and returns the rows to merge, ascending. `None` if the answer
     /// does not match the request or makes no progress.
-    pub fn hear(&mut self, found: RangeFindings) -> Option<LeafRows> {
+    pub fn receive(&mut self, found: RangeFindings) -> Option<LeafRows> {
         let asked = std::mem::take(&mut self.asked);
         let end = match found.reached {
             Some(reached) => Some(End::of(reached, &asked)?),
             None => None,
         };
-        let is_said =
+        let is_compared =
             |at: usize, row: &Bytes| end.as_ref().is_none_or(|end| end.is_behind(at, row));
         let is_answer = |(row, _): &(Bytes, Cell)| {
             let at = asked.partition_point(|piece| piece.key_range.to <= *row);
             asked
                 .get(at)
                 .is_some_and(|piece| piece.key_range.from <= *row)
-                && is_said(at, row)
+                && is_compared(at, row)
         };
         if !found.rows.iter().all(is_answer) {
             return None;
@@ -310,7 +300,7 @@ impl Comparison {
             .iter()
             .filter_map(|place| named.get(*place as usize));
         let lacking = lacking
-            .filter(|(at, row)| is_said(*at, row))
+            .filter(|(at, row)| is_compared(*at, row))
             .map(|(_, row)| (Bytes::clone(row), Cell::default()));
         let mut rows: BTreeMap<Bytes, Cell> = lacking.collect();
         // A row that differs at the peer is both listed as lacking and sent.
@@ -359,7 +349,7 @@ impl End {
     }
 }
 
-impl Replica {
+impl AntiEntropy<'_> {
     /// The rows of a leaf.
     pub fn key_range_of_leaf(&self, region: Region, leaf: u16) -> KeyRange {
         let (first, end) = tokens_of_leaf(self.partitions, region.partition, leaf.into());
@@ -376,7 +366,7 @@ impl Replica {
         key_range: KeyRange,
     ) -> Result<(Vec<Piece>, Option<KeyRange>), Fault> {
         let mut cutter = Cutter::default();
-        let rest = self.each_row(
+        let rest = self.reader.each_row(
             region,
             (&key_range.from, &key_range.to),
             READ,
@@ -417,7 +407,7 @@ impl Replica {
                     let mut lacking: BTreeMap<u128, u32> =
                         hashes.iter().copied().zip(named..).collect();
                     named = named.saturating_add(hashes.len() as u32);
-                    let stopped = self.each_row(region, range, READ, |row, cell| {
+                    let stopped = self.reader.each_row(region, range, READ, |row, cell| {
                         if lacking
                             .remove(&row_hash(self.hash_seed, row, &cell))
                             .is_some()
@@ -439,7 +429,7 @@ impl Replica {
                 break;
             }
         }
-        self.make_rows_sendable(region, &mut found.rows)?;
+        self.reader.make_rows_sendable(region, &mut found.rows)?;
         // Read last: if rows were being forgotten meanwhile, it waits for that to be over.
         found.incarnation = self.incarnation(region);
         Ok(found)
@@ -453,7 +443,7 @@ impl Replica {
         most: u64,
     ) -> Result<Option<(u64, u128)>, Fault> {
         let (mut rows, mut digest) = (0, 0);
-        let stopped = self.each_row(region, range, 2 * READ, |row, cell| {
+        let stopped = self.reader.each_row(region, range, 2 * READ, |row, cell| {
             if rows >= most {
                 return ControlFlow::Break(());
             }

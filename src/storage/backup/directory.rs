@@ -6,8 +6,8 @@ use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::super::capacity::DiskCapacity;
 use super::super::format::sync_dir;
-use super::super::room::Room;
 use super::{Location, Upload};
 
 /// A directory of backups.
@@ -117,7 +117,8 @@ struct NewFile {
 impl Write for NewFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let BackupDirectory { root, reserve } = &self.directory;
-        if *reserve > 0 && Room::at(root)?.free < reserve.saturating_add(bytes.len() as u64) {
+        if *reserve > 0 && DiskCapacity::at(root)?.free < reserve.saturating_add(bytes.len() as u64)
+        {
             let why = "the disk is too full: the node needs the remaining space for its data (disk-free-min)";
             return Err(io::Error::new(ErrorKind::StorageFull, why));
         }

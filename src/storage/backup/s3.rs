@@ -19,13 +19,10 @@ use ureq::http::{Method, Request, Response};
 
 use self::credentials::{Provider, RoleError};
 use self::xml::BucketListing;
+use crate::base::timeouts::storage::{S3_BACKOFF_MS, S3_REQUEST_TIMEOUT};
 use crate::config::BucketConfig;
 use crate::tls::certificate_refusal;
 
-/// Pauses before the second and later attempts of a request.
-const PAUSES_MS: [u64; 5] = [100, 300, 900, 2_000, 4_000];
-/// How long one attempt may take, and how long its signature is valid.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 /// Bytes of an object that one request fetches.
 const RANGE_BYTES: u64 = 4 << 20;
 const MAX_RESPONSE_BYTES: u64 = 2 * RANGE_BYTES;
@@ -159,7 +156,7 @@ impl Client {
             rusty_s3::Bucket::new(endpoint, style, config.name.clone(), config.region.clone())
                 .map_err(|_| S3Error::Url)?;
         let url = bucket.base_url().as_str();
-        let agent = agent::for_server(url, config, Some(&config.proxies), REQUEST_TIMEOUT)?;
+        let agent = agent::for_server(url, config, Some(&config.proxies), S3_REQUEST_TIMEOUT)?;
         Ok(Client {
             agent,
             bucket,
@@ -283,7 +280,7 @@ impl Client {
 
     fn send(&self, body: &[u8], sign: Sign) -> Result<Response<Vec<u8>>> {
         let mut renewed = false;
-        for pause in PAUSES_MS {
+        for pause in S3_BACKOFF_MS {
             match self.attempt(body, sign) {
                 Err(error) if error.may_be_expiry() && !renewed && self.credentials.discard() => {
                     renewed = true
@@ -339,7 +336,7 @@ fn error_code(body: &[u8]) -> Option<&str> {
 fn signed<'a, A: S3Action<'a>>(action: A) -> Builder {
     Request::builder()
         .method(A::METHOD.to_str())
-        .uri(action.sign(REQUEST_TIMEOUT).as_str())
+        .uri(action.sign(S3_REQUEST_TIMEOUT).as_str())
 }
 
 /// A bucket with Object Lock requires a checksum. More services know `Content-MD5` than the newer headers.

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
+use std::time::Duration;
 
 use super::*;
 use crate::storage::{MemoryStore, Space, replay_notes};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::storage::memtable::{Memtable, Rows, RowsBack};
+use crate::storage::memtable::{Memtable, RowCursor, Rows};
 use crate::storage::tables::FrozenTables;
 use crate::storage::wal::Sealed;
 use crate::storage::{Frozen, Space, StoreError};
@@ -81,13 +81,15 @@ impl Layers {
 }
 
 /// Rows of all layers and the tables in order: of one key the newest counts.
-pub(super) struct Merged<I> {
-    layers: Vec<Rows>,
+pub(super) struct Merged<L, I> {
+    layers: Vec<L>,
     next: Option<Result<(Bytes, Bytes), StoreError>>,
     stored: I,
 }
 
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged<I> {
+impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator
+    for Merged<L, I>
+{
     type Item = Result<(Bytes, Bytes), StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -96,21 +98,22 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged
             let newest = self
                 .layers
                 .iter()
-                .filter_map(Rows::peek)
-                .min_by(|a, b| a.key().cmp(b.key()))
+                .filter_map(L::peek)
+                .min_by(|a, b| L::order(a.key(), b.key()))
                 .cloned();
             let Some(row) = newest else {
                 return self.take_stored();
             };
             match &self.next {
                 Some(Err(_)) => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] < *row.key() => return self.take_stored(),
+                Some(Ok((key, _))) if L::order(key, row.key()).is_lt() => {
+                    return self.take_stored();
+                }
                 Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
                 _ => {}
             }
-            let alike =
-                |rows: &&mut Rows| rows.peek().is_some_and(|other| other.key() == row.key());
-            self.layers.iter_mut().filter(alike).for_each(Rows::advance);
+            let alike = |rows: &&mut L| rows.peek().is_some_and(|other| other.key() == row.key());
+            self.layers.iter_mut().filter(alike).for_each(L::advance);
             if let Some(value) = row.value() {
                 return Some(Ok((row.key_bytes(), value)));
             }
@@ -118,62 +121,10 @@ impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for Merged
     }
 }
 
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<I> {
+impl<L: RowCursor, I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Merged<L, I> {
     /// Takes the layers newest first.
-    pub fn new(layers: Vec<Rows>, mut stored: I) -> Self {
+    pub fn new(layers: Vec<L>, mut stored: I) -> Self {
         Merged {
-            layers,
-            next: stored.next(),
-            stored,
-        }
-    }
-
-    fn take_stored(&mut self) -> Option<Result<(Bytes, Bytes), StoreError>> {
-        std::mem::replace(&mut self.next, self.stored.next())
-    }
-}
-
-/// [`Merged`] from the end.
-pub(super) struct MergedBack<I> {
-    layers: Vec<RowsBack>,
-    next: Option<Result<(Bytes, Bytes), StoreError>>,
-    stored: I,
-}
-
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> Iterator for MergedBack<I> {
-    type Item = Result<(Bytes, Bytes), StoreError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            // Of equal keys the last is taken for the greatest: so the newest layer is asked last.
-            let heads = self.layers.iter().rev().filter_map(RowsBack::peek);
-            let newest = heads.max_by(|a, b| a.key().cmp(b.key())).cloned();
-            let Some(row) = newest else {
-                return self.take_stored();
-            };
-            match &self.next {
-                Some(Err(_)) => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] > *row.key() => return self.take_stored(),
-                Some(Ok((key, _))) if key[..] == *row.key() => drop(self.take_stored()),
-                _ => {}
-            }
-            let alike =
-                |rows: &&mut RowsBack| rows.peek().is_some_and(|other| other.key() == row.key());
-            self.layers
-                .iter_mut()
-                .filter(alike)
-                .for_each(RowsBack::advance);
-            if let Some(value) = row.value() {
-                return Some(Ok((row.key_bytes(), value)));
-            }
-        }
-    }
-}
-
-impl<I: Iterator<Item = Result<(Bytes, Bytes), StoreError>>> MergedBack<I> {
-    /// Takes the layers newest first.
-    pub fn new(layers: Vec<RowsBack>, mut stored: I) -> Self {
-        MergedBack {
             layers,
             next: stored.next(),
             stored,

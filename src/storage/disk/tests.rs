@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use super::*;
 use crate::base::rng::Rng;
@@ -248,6 +249,26 @@ fn writes_wait_for_room_and_say_so_beforehand() {
         segments_waiting: 1,
         ..SMALL
     };
+    // Without a flush thread, one segment stays sealed and the next one fills up.
+    let store = DiskStore::open_without_threads(tmp.path(), options, boot_id()).unwrap();
+    let write = || put(&store, Space::Data, vec![0; 4], "a value of some length");
+    while store.usage().flushes_pending == 0 || !store.shared.is_full(&store.shared.wal.writer()) {
+        store.shared.wal.prepare().unwrap();
+        assert!(store.is_ready());
+        write();
+    }
+    assert!(store.shared.wal.writer().has_spare() && !store.is_ready());
+    thread::scope(|scope| {
+        let writer = scope.spawn(write);
+        thread::sleep(Duration::from_millis(200));
+        assert!(!writer.is_finished(), "the write did not wait for a flush");
+        let oldest = store.shared.rows.read().sealed[0].clone();
+        store.shared.flush_one(Some(&oldest)).unwrap();
+    });
+    assert!(store.is_ready());
+
+    // With a flush thread, the waiting bounds the memory.
+    let tmp = tempfile::tempdir().unwrap();
     let store = DiskStore::open(tmp.path(), options).unwrap();
     for n in 0..600u32 {
         put(
@@ -312,7 +333,7 @@ fn tables_that_were_merged_under_a_reader_are_deleted_when_it_ends() {
     (0..2_000).for_each(|_| put(&store, Space::Data, "k", "a value of some length"));
     flushed(&store);
     eventually(&store, "merged", || store.shared.tables.are_merged());
-    thread::sleep(2 * MERGE_PAUSE);
+    thread::sleep(2 * MERGE_INTERVAL);
     let kept = files();
     assert!(kept > 80, "{kept} files");
     drop(reader);
@@ -410,7 +431,11 @@ fn rows_that_came_and_went_between_two_flushes_leave_nothing_in_the_tables() {
     let flush = || {
         store.begin_flush();
         flushed(&store);
-        store.shared.tables.usage(store.shared.room()).disk_bytes
+        store
+            .shared
+            .tables
+            .usage(store.shared.capacity())
+            .disk_bytes
     };
     let key = |n| Rng::new(n).next_u64().to_be_bytes().to_vec();
     put(&store, Space::Data, key(7), "flushed");

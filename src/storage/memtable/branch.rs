@@ -89,14 +89,14 @@ impl<T: Begins + Clone> Branch<T> {
         self.numbers.insert(at, 0);
         self.note_first(at);
         if self.len().is_power_of_two() && self.is_lost() {
-            self.look_further();
+            self.rebuild_guide();
         }
     }
 
     /// Records that the first key of part `at` has changed.
     pub fn note_first(&mut self, at: usize) {
         match self.key(at).map(|first| self.guide.number(first)) {
-            Some(None) => self.look_further(),
+            Some(None) => self.rebuild_guide(),
             number => {
                 if let Some((place, number)) = self.numbers.get_mut(at).zip(number.flatten()) {
                     *place = number;
@@ -117,12 +117,12 @@ impl<T: Begins + Clone> Branch<T> {
         [self, &mut upper]
             .into_iter()
             .filter(|half| half.is_lost())
-            .for_each(Branch::look_further);
+            .for_each(Branch::rebuild_guide);
         upper
     }
 
     /// Tells the parts apart by other bytes than before.
-    fn look_further(&mut self) {
+    fn rebuild_guide(&mut self) {
         self.guide = self.new_guide();
         let number = |part: &Arc<T>| {
             part.first()

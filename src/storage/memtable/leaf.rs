@@ -119,7 +119,7 @@ impl Leaf {
         [self, &mut upper]
             .into_iter()
             .filter(|leaf| leaf.is_lost())
-            .for_each(Leaf::look_further);
+            .for_each(Leaf::rebuild_guide);
         Some(upper)
     }
 
@@ -132,12 +132,12 @@ impl Leaf {
         self.rows[self.len] = Some(row);
         self.len += 1;
         if number.is_none() || (self.len.is_power_of_two() && self.is_lost()) {
-            self.look_further();
+            self.rebuild_guide();
         }
     }
 
     /// Tells the rows apart by other bytes than before.
-    fn look_further(&mut self) {
+    fn rebuild_guide(&mut self) {
         self.guide = self.new_guide();
         for at in 0..self.len {
             self.numbers[at] = self

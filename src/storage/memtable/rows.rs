@@ -1,5 +1,6 @@
 //! Reading a memtable: rows of a range in order, from either end, as they were when it was asked for.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -34,22 +35,6 @@ impl Rows {
         };
         rows.settle();
         rows
-    }
-
-    /// The next row.
-    pub fn peek(&self) -> Option<&Row> {
-        let row = self
-            .groups
-            .get(self.group)?
-            .part(self.leaf)?
-            .row(self.row)?;
-        (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
-    }
-
-    /// Moves to the next row.
-    pub fn advance(&mut self) {
-        self.row += 1;
-        self.settle();
     }
 
     fn settle(&mut self) {
@@ -107,20 +92,6 @@ pub(in crate::storage) struct RowsBack {
 }
 
 impl RowsBack {
-    /// The next row.
-    pub fn peek(&self) -> Option<&Row> {
-        self.groups
-            .last()?
-            .part(self.leaf)?
-            .row(self.left.checked_sub(1)?)
-    }
-
-    /// Moves to the preceding row.
-    pub fn advance(&mut self) {
-        self.left = self.left.saturating_sub(1);
-        self.settle();
-    }
-
     fn settle(&mut self) {
         while !self.groups.is_empty() {
             if self.groups.len() == 1 && (self.leaf, self.left) <= self.first {
@@ -165,5 +136,51 @@ impl Iterator for Rows {
         let row = self.peek()?.clone();
         self.advance();
         Some(row)
+    }
+}
+
+/// A position in a range of rows that moves in one direction.
+pub(in crate::storage) trait RowCursor {
+    /// Compares keys in the order in which the cursor returns them.
+    fn order(a: &[u8], b: &[u8]) -> Ordering;
+    fn peek(&self) -> Option<&Row>;
+    fn advance(&mut self);
+}
+
+impl RowCursor for Rows {
+    fn order(a: &[u8], b: &[u8]) -> Ordering {
+        a.cmp(b)
+    }
+
+    fn peek(&self) -> Option<&Row> {
+        let row = self
+            .groups
+            .get(self.group)?
+            .part(self.leaf)?
+            .row(self.row)?;
+        (self.to.is_empty() || row.key() < &self.to[..]).then_some(row)
+    }
+
+    fn advance(&mut self) {
+        self.row += 1;
+        self.settle();
+    }
+}
+
+impl RowCursor for RowsBack {
+    fn order(a: &[u8], b: &[u8]) -> Ordering {
+        b.cmp(a)
+    }
+
+    fn peek(&self) -> Option<&Row> {
+        self.groups
+            .last()?
+            .part(self.leaf)?
+            .row(self.left.checked_sub(1)?)
+    }
+
+    fn advance(&mut self) {
+        self.left = self.left.saturating_sub(1);
+        self.settle();
     }
 }

@@ -191,7 +191,7 @@ fn dropped_tables_are_deleted_after_the_last_older_snapshot_and_an_ingestion() {
     assert_eq!(files_left(), (0, false));
 }
 
-/// For `room_to_merge`.
+/// For `space_to_merge`.
 #[test]
 fn the_last_level_is_merged_with_new_tables_only_while_it_has_the_size_of_eight() {
     for (rows, is_merged_with) in [(100, true), (140, false)] {
@@ -212,7 +212,7 @@ fn the_last_level_is_merged_with_new_tables_only_while_it_has_the_size_of_eight(
     }
 }
 
-/// For `room_to_merge` and `table_size`.
+/// For `space_to_merge` and `table_size`.
 #[test]
 fn the_fullest_level_is_merged_first_and_not_at_all_into_tables_of_fifty_times_the_size() {
     let tmp = quick_dir();

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use ::fjall::compaction::Leveled;
 use ::fjall::{AbstractTree, Error, Keyspace};
 
-use super::super::room::Room;
+use super::super::capacity::DiskCapacity;
 use super::manifest::MOST_RUNS;
 use super::moving::second_name;
 use super::{Space, Tables};
@@ -59,7 +59,7 @@ impl Tables {
     /// A damaged table stops this, and not the store: its other rows may be the only copies.
     pub fn tidy(
         &self,
-        room: &dyn Fn() -> Room,
+        capacity: &dyn Fn() -> DiskCapacity,
         stop: &dyn Fn() -> bool,
         busy: &dyn Fn() -> bool,
     ) -> Result<(), String> {
@@ -68,28 +68,28 @@ impl Tables {
             return Ok(());
         }
         self.has_met_damage.store(false, Ordering::Relaxed);
-        let tidied = self.merge_and_move(room, stop, busy);
+        let tidied = self.merge_and_move(capacity, stop, busy);
         if has_met_damage() { Ok(()) } else { tidied }
     }
 
     fn merge_and_move(
         &self,
-        room: &dyn Fn() -> Room,
+        capacity: &dyn Fn() -> DiskCapacity,
         stop: &dyn Fn() -> bool,
         busy: &dyn Fn() -> bool,
     ) -> Result<(), String> {
-        let mut let_go = self.merge(room, stop)?;
+        let mut let_go = self.merge(capacity, stop)?;
         for space in Space::ALL {
-            let is_due = self.is_stalled(space) || self.is_stale(space, 0, room(), busy());
+            let is_due = self.is_stalled(space) || self.is_stale(space, 0, capacity(), busy());
             let mut goes_on =
-                self.is_moving(space) || is_due && self.has_room_to_move(space, room());
+                self.is_moving(space) || is_due && self.has_space_to_move(space, capacity());
             while goes_on && !stop() {
-                if self.readers_hold_room(room()) {
+                if self.readers_hold_space(capacity()) {
                     let_go = true;
                     break;
                 }
-                goes_on = self.move_rows(space, room())? && self.is_moving(space);
-                let_go |= self.merge(room, stop)?;
+                goes_on = self.move_rows(space, capacity())? && self.is_moving(space);
+                let_go |= self.merge(capacity, stop)?;
             }
         }
         if let_go || self.has_files_to_let_go() {
@@ -99,10 +99,10 @@ impl Tables {
         }
     }
 
-    fn readers_hold_room(&self, room: Room) -> bool {
+    fn readers_hold_space(&self, capacity: DiskCapacity) -> bool {
         self.kept_for_readers.load(Ordering::Relaxed)
-            && room.is_short()
-            && room.free < ROOM_FOR_READERS
+            && capacity.is_short()
+            && capacity.free < ROOM_FOR_READERS
     }
 
     fn is_stalled(&self, space: Space) -> bool {
@@ -112,7 +112,11 @@ impl Tables {
 
     /// Merges tables until that is not needed anywhere, there is no room for it, or `stop` says so. Beside everything else.
     /// Says whether anything was done.
-    pub fn merge(&self, room: &dyn Fn() -> Room, stop: &dyn Fn() -> bool) -> Result<bool, String> {
+    pub fn merge(
+        &self,
+        capacity: &dyn Fn() -> DiskCapacity,
+        stop: &dyn Fn() -> bool,
+    ) -> Result<bool, String> {
         let mut any = false;
         for space in Space::ALL {
             let mut stalled = false;
@@ -120,12 +124,12 @@ impl Tables {
                 while !stop() {
                     // Counted first: a flush may add a run just after a step has found nothing to do.
                     let is_due = runs(tree) >= RUNS_BEHIND || is_layered(tree);
-                    if !self.change(|| self.merge_once(space, tree, room(), is_due))? {
+                    if !self.change(|| self.merge_once(space, tree, capacity(), is_due))? {
                         stalled |= is_due;
                         break;
                     }
                     any = true;
-                    if room().is_short() {
+                    if capacity().is_short() {
                         self.let_go()?;
                     }
                 }
@@ -140,20 +144,20 @@ impl Tables {
         &self,
         space: Space,
         tree: &Keyspace,
-        room: Room,
+        capacity: DiskCapacity,
         is_due: bool,
     ) -> Result<bool, Error> {
         let (before, bytes) = (tree.tree.current_version().id(), tree.disk_space());
         // What a step did shows in the number of the list of tables.
         let changed = || tree.tree.current_version().id() != before;
         let merged = self.steps.take(|| {
-            if !is_layered(tree) && self.room_to_merge(tree, room) <= room.free {
+            if !is_layered(tree) && self.space_to_merge(tree, capacity) <= capacity.free {
                 let unseen = self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
                 tree.tree
-                    .compact(leveled(self.table_size(tree, room)), unseen)?;
+                    .compact(leveled(self.table_size(tree, capacity)), unseen)?;
             }
             // The rows of a small space are never moved.
-            if is_due && !changed() && second_name(space).is_none() && bytes <= room.free / 2 {
+            if is_due && !changed() && second_name(space).is_none() && bytes <= capacity.free / 2 {
                 tree.major_compact()?;
             }
             Ok::<_, Error>(changed())
@@ -166,9 +170,9 @@ impl Tables {
 
     /// What the next merge may write before it deletes anything: all tables that were not merged yet, what they are merged
     /// with, and below that a dozen tables, or two that were written when there was more room.
-    pub(super) fn room_to_merge(&self, tree: &Keyspace, room: Room) -> u64 {
+    pub(super) fn space_to_merge(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let version = tree.tree.current_version();
-        let table = self.table_size(tree, room);
+        let table = self.table_size(tree, capacity);
         let mut levels = version.iter_levels().enumerate().skip(1);
         let next = levels.find(|(_, level)| !level.is_empty());
         let merged_with = next.map_or(0, |(number, level)| {
@@ -188,9 +192,9 @@ impl Tables {
     }
 
     /// Merging two levels considers 50 tables of this size: much larger ones would never be merged.
-    fn table_size(&self, tree: &Keyspace, room: Room) -> u64 {
+    fn table_size(&self, tree: &Keyspace, capacity: DiskCapacity) -> u64 {
         let least = largest_merged_table(tree) / 40;
-        room.part().min(self.table_bytes).max(least)
+        capacity.part().min(self.table_bytes).max(least)
     }
 }
 

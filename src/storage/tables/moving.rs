@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use ::fjall::{AbstractTree, Error, Keyspace, Readable};
 use bytes::Bytes;
 
-use super::super::room::Room;
+use super::super::capacity::DiskCapacity;
 use super::stale::Stale;
 use super::{
     Marker, RESERVED_KEY, Space, Tables, encode_marker, ingest, keyspace_options, manifest,
@@ -186,10 +186,10 @@ impl Tables {
     }
 
     /// Whether a move can be expected to end. One that cannot would use up the room that deletions need, and free none.
-    pub(super) fn has_room_to_move(&self, space: Space, room: Room) -> bool {
+    pub(super) fn has_space_to_move(&self, space: Space, capacity: DiskCapacity) -> bool {
         let overlap: u64 = self.trees_of(space).map(overlap).sum();
         let needed = (overlap as f64 * self.live_share(space)) as u64;
-        needed.saturating_add(LEAST_ROOM) <= room.free
+        needed.saturating_add(LEAST_ROOM) <= capacity.free
     }
 
     /// Whether rows of a space are being moved.
@@ -198,12 +198,16 @@ impl Tables {
     }
 
     /// Moves the next rows of a space. Says whether anything was done: without room nothing is.
-    pub fn move_rows(&self, space: Space, room: Room) -> Result<bool, String> {
+    pub fn move_rows(&self, space: Space, capacity: DiskCapacity) -> Result<bool, String> {
         let _alone = self.writing.lock();
-        self.change(|| self.steps.take(|| self.move_some(space, room)))
+        self.change(|| self.steps.take(|| self.move_some(space, capacity)))
     }
 
-    fn move_some(&self, space: Space, Room { free, size }: Room) -> Result<bool, Error> {
+    fn move_some(
+        &self,
+        space: Space,
+        DiskCapacity { free, size }: DiskCapacity,
+    ) -> Result<bool, Error> {
         let Some(name) = second_name(space) else {
             return Ok(false);
         };
@@ -455,7 +459,7 @@ mod tests {
         tables
             .ingest(&memtable(&removed), Marker::default())
             .unwrap();
-        let idle = Room {
+        let idle = DiskCapacity {
             free: 1 << 29,
             size: 1 << 30,
         };
@@ -476,7 +480,7 @@ mod tests {
             !tables
                 .move_rows(
                     Space::Data,
-                    Room {
+                    DiskCapacity {
                         free: LEAST_ROOM - 1,
                         ..LITTLE
                     }

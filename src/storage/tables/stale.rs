@@ -4,8 +4,8 @@
 
 use ::fjall::{AbstractTree, Error, Keyspace};
 
+use super::super::capacity::DiskCapacity;
 use super::super::memtable::{Memtable, Row, Rows};
-use super::super::room::Room;
 use super::moving::second_name;
 use super::{Space, Tables};
 use crate::base::rng::Rng;
@@ -111,16 +111,16 @@ impl Tables {
 
     /// Whether so much is stale, `more` included, that moving rows is worth its while: the less room there is, the sooner. In a
     /// store that is busy merging has a part in it as well.
-    pub fn is_stale(&self, space: Space, more: u64, room: Room, busy: bool) -> bool {
+    pub fn is_stale(&self, space: Space, more: u64, capacity: DiskCapacity, busy: bool) -> bool {
         if second_name(space).is_none() {
             return false;
         }
         let stale = *self.stale[space as usize].lock();
         let bytes = stale.bytes.saturating_add(more);
         // Merging gets rid of most of it by itself, and a move writes all that is left: much stale is no trouble where there is room.
-        let enough = self.stored(space).min(room.free) / 4 * 3;
+        let enough = self.stored(space).min(capacity.free) / 4 * 3;
         let enough = if busy { enough } else { enough / 6 };
-        if room.is_short() {
+        if capacity.is_short() {
             // The stale rows may be just those that could not be compressed.
             bytes > enough.max(WORTHLESS / 4)
         } else {

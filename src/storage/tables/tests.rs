@@ -17,7 +17,7 @@ use crate::base::rng::Rng;
 type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Room for steps of 128 KB.
-pub const LITTLE: Room = Room {
+pub const LITTLE: DiskCapacity = DiskCapacity {
     free: LEAST_ROOM,
     size: 1 << 30,
 };
@@ -66,8 +66,8 @@ pub fn all(tables: &Tables) -> BTreeMap<Vec<u8>, Vec<u8>> {
         .collect()
 }
 
-const NO_ROOM: Room = Room { free: 0, ..LITTLE };
-const ROOM_TO_MOVE: Room = Room {
+const NO_ROOM: DiskCapacity = DiskCapacity { free: 0, ..LITTLE };
+const ROOM_TO_MOVE: DiskCapacity = DiskCapacity {
     free: 2 * LEAST_ROOM,
     ..LITTLE
 };
@@ -145,15 +145,17 @@ impl Disk {
         }
     }
 
-    fn room(&self) -> Room {
+    fn capacity(&self) -> DiskCapacity {
         let free = self.capacity.saturating_sub(bytes_below(&self.trees));
         self.least_free.fetch_min(free, Ordering::Relaxed);
         let size = self.size;
-        Room { free, size }
+        DiskCapacity { free, size }
     }
 
     fn tidy(&self, tables: &Tables) {
-        tables.tidy(&|| self.room(), &|| false, &|| false).unwrap();
+        tables
+            .tidy(&|| self.capacity(), &|| false, &|| false)
+            .unwrap();
     }
 }
 
@@ -164,8 +166,8 @@ fn flush(tables: &Tables, changes: impl IntoIterator<Item = (Vec<u8>, Option<Vec
         .unwrap();
 }
 
-fn tidy(tables: &Tables, room: Room) {
-    tables.tidy(&|| room, &|| false, &|| false).unwrap();
+fn tidy(tables: &Tables, capacity: DiskCapacity) {
+    tables.tidy(&|| capacity, &|| false, &|| false).unwrap();
 }
 
 const DOCUMENTS: u64 = 20_000;
@@ -198,7 +200,10 @@ fn deleting_any_share_of_compressed_rows_takes_little_room_and_frees_that_share(
         );
         remove_tenths(&tables, tenths);
         disk.tidy(&tables);
-        let (least, free) = (disk.least_free.load(Ordering::Relaxed), disk.room().free);
+        let (least, free) = (
+            disk.least_free.load(Ordering::Relaxed),
+            disk.capacity().free,
+        );
         assert!(
             least > FREE / 4 * 3,
             "{tenths} tenths: only {least} bytes were free"
@@ -224,7 +229,7 @@ fn merging_new_rows_with_compressed_ones_does_not_unpack_them() {
     for _ in 0..10 {
         flush(&tables, [0, DOCUMENTS].map(|n| (key(n), Some(document(n)))));
     }
-    let plenty = Room {
+    let plenty = DiskCapacity {
         free: 1 << 40,
         size: 1 << 40,
     };
@@ -244,11 +249,11 @@ fn a_move_on_a_full_disk_waits_for_a_reader_that_keeps_its_tables() {
     let reader = tables.snapshot();
     remove_tenths(&tables, 2);
     (0..5).for_each(|_| disk.tidy(&tables));
-    let free = disk.room().free;
+    let free = disk.capacity().free;
     assert!(free > FREE / 4 * 3, "{free} bytes are free");
     drop(reader);
     (0..2).for_each(|_| disk.tidy(&tables));
-    assert!(disk.room().free > FREE && !tables.is_moving(Space::Data));
+    assert!(disk.capacity().free > FREE && !tables.is_moving(Space::Data));
 }
 
 #[test]
@@ -258,13 +263,17 @@ fn a_move_does_not_begin_before_enough_is_deleted_for_it_to_end() {
     // One table, which can be dropped only when all of its rows have been moved.
     flush(&tables, (0..DOCUMENTS).map(|n| (key(n), Some(document(n)))));
     let disk = Disk::with_free(tmp.path(), FREE);
-    assert!(tables.usage(disk.room()).merge_bytes > FREE);
+    assert!(tables.usage(disk.capacity()).merge_bytes > FREE);
     remove_tenths(&tables, 1);
     disk.tidy(&tables);
-    assert!(disk.room().free > FREE / 10 * 9, "{:?}", disk.room());
+    assert!(
+        disk.capacity().free > FREE / 10 * 9,
+        "{:?}",
+        disk.capacity()
+    );
     remove_tenths(&tables, 8);
     disk.tidy(&tables);
-    assert!(disk.room().free > FREE / 2 * 3, "{:?}", disk.room());
+    assert!(disk.capacity().free > FREE / 2 * 3, "{:?}", disk.capacity());
 }
 
 #[test]
@@ -272,7 +281,7 @@ fn rewriting_a_few_compressed_rows_is_no_reason_to_move_all() {
     let tmp = quick_dir();
     let (_dir, tables) = with_documents(tmp.path());
     let rewrite = |rows| flush(&tables, (0..rows).map(|n| (key(n), Some(document(n)))));
-    let half_empty = Room {
+    let half_empty = DiskCapacity {
         free: 1 << 29,
         size: 1 << 30,
     };
@@ -319,7 +328,7 @@ fn runs_that_there_is_no_room_to_merge_are_moved() {
     let data = tables.tree(Space::Data, 0);
     data.tree.major_compact(256 << 10, 0).unwrap();
     for _ in 0..RUNS_BEHIND {
-        assert!(tables.room_to_merge(data, ROOM_TO_MOVE) > ROOM_TO_MOVE.free);
+        assert!(tables.space_to_merge(data, ROOM_TO_MOVE) > ROOM_TO_MOVE.free);
         flush(&tables, rows(0..1));
         tidy(&tables, ROOM_TO_MOVE);
     }

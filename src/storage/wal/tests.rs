@@ -116,10 +116,19 @@ fn a_spare_segment_that_comes_too_late_is_not_used() {
     append(&wal, 0..1);
     rotate(&wal);
     append(&wal, 1..2);
+
+    // A rotation overtakes the creation of the next spare.
+    let late = wal.reserve_spare().unwrap();
     rotate(&wal);
+    wal.create_spare(late).unwrap();
+    assert!(!wal.writer().has_spare());
+    assert!(!place.segment(late).exists());
+
     append(&wal, 2..3);
-    assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2]);
-    assert_eq!(segment_files(&place.dir()).unwrap().len(), 3);
+    rotate(&wal);
+    append(&wal, 3..4);
+    assert_eq!(rows(&place.recover().unwrap()), [0, 1, 2, 3]);
+    assert_eq!(segment_files(&place.dir()).unwrap().len(), 4);
 }
 
 #[test]

@@ -2,28 +2,16 @@
 //! has changed can be told apart from what those before it had.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Draft;
-use super::collections::Collections;
-use super::key_changes::RowRange;
-use super::regions::context_for;
-use crate::base::budget::Budget;
-use crate::base::id::Db;
+use super::{Collections, RowEditor, WorkingSet};
 use crate::base::kind::{Kind, Tag};
-use crate::base::stream_settings::StreamSettings;
-use crate::causality::Text;
-use crate::causality::text::Paged;
-use crate::causality::{Cell, Clock, Moment};
-use crate::model::TextSizes;
-use crate::model::compact::CompactLimits;
-use crate::model::look::{Look, RowPage, has_ended};
+use crate::causality::Cell;
 use crate::model::name::member_of;
+use crate::model::read_keys::has_ended;
 use crate::model::row::RowKey;
-use crate::model::view::{CellScroll, Fault, KeyUsage, RowSource, View};
 use crate::model::visible::Visible;
 
 /// The rows that changed since, as they were.
@@ -61,7 +49,7 @@ impl Became {
     }
 
     /// Whether a reader of its collections finds what was there before.
-    pub fn looks_as_before(&self, now: u64) -> bool {
+    pub fn is_unchanged_for_readers(&self, now: u64) -> bool {
         let text = |cell: &Cell| Visible::of(cell.versions(), now).map(|visible| visible.text());
         !has_ended(&self.before, now)
             && self
@@ -112,35 +100,38 @@ fn field_of(row: &Bytes) -> Option<Bytes> {
     (tag == Kind::Hash.tag()).then(|| member_of(&RowKey::element_of(row)))
 }
 
-impl<'a> Draft<'a> {
+impl RowEditor<'_> {
     /// Sets a savepoint, replacing the previous one.
     pub fn save(&mut self) {
-        self.saves += 1;
+        self.set.saves += 1;
         let mut rows = self
+            .set
             .saved
             .take()
             .map(|saved| saved.rows)
             .unwrap_or_default();
         rows.clear();
-        self.saved = Some(Savepoint { rows });
+        self.set.saved = Some(Savepoint { rows });
     }
 
     /// Undoes what was changed since the draft was saved: dots that were given since will be given again.
     pub fn go_back(&mut self) {
-        let Some(saved) = self.saved.take() else {
+        let Some(saved) = self.set.saved.take() else {
             return;
         };
         for saved in saved.rows {
-            self.mark_stale(saved.at);
-            let row = &mut self.rows[saved.at];
-            let context = context_for(&mut self.any_region, &mut self.context, &row.key);
+            self.set.mark_stale(saved.at);
+            let row = &mut self.set.rows[saved.at];
+            let context = self.scope.context_for(&row.key);
             context.counter -= (row.made.len() - saved.made) as u64;
             row.made.truncate(saved.made);
             row.superseded.truncate(saved.superseded);
             (row.cell, row.more, row.collections) = (saved.cell, saved.more, saved.collections);
         }
     }
+}
 
+impl WorkingSet {
     /// Keys of which something was changed since the draft was saved.
     pub fn changed_since(&self) -> Vec<Became> {
         let Some(saved) = &self.saved else {
@@ -194,22 +185,6 @@ impl<'a> Draft<'a> {
         })
     }
 
-    /// How many of the written keys had expired without being reaped yet.
-    pub fn outlived(&self) -> usize {
-        let changed = self.rows.iter().filter(|row| row.is_changed());
-        changed
-            .filter(|row| has_ended(&row.before, self.now()) && RowKey::is_head(&row.key))
-            .count()
-    }
-
-    /// Reads what the draft has, as a command that changes nothing does.
-    pub fn read<T>(&mut self, read: impl FnOnce(&mut View) -> T) -> T {
-        self.looked = true;
-        let (sealer, db) = (self.sealer, self.context.region.db);
-        let moment: Moment = self.context.moment;
-        read(&mut View::new(self, sealer, db, moment))
-    }
-
     /// Notes a row that is about to be changed.
     pub(super) fn keep(&mut self, at: usize) {
         self.mark_stale(at);
@@ -227,77 +202,5 @@ impl<'a> Draft<'a> {
             });
             row.kept = Some((self.saves, saved.rows.len() - 1));
         }
-    }
-}
-
-/// Heads as the draft has them.
-impl RowSource for Draft<'_> {
-    fn head(&mut self, row: &Bytes) -> Result<Arc<Cell>, Fault> {
-        let at = self.locate_row(row.clone())?;
-        Ok(self.rows[at].current())
-    }
-
-    fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        Look::rows(self, from, to, limit)
-    }
-
-    fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        Look::rows_back(self, from, to, limit)
-    }
-
-    fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        Look::rank_of_row(self, row)
-    }
-
-    fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        Look::row_at_rank(self, kin, rank)
-    }
-
-    fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {
-        self.row_source.read_pages(paged, range)
-    }
-
-    fn open_pages(&mut self, paged: &Paged) -> Result<Text, Fault> {
-        self.row_source.open_pages(paged)
-    }
-
-    fn text_sizes(&self) -> TextSizes {
-        self.row_source.text_sizes()
-    }
-
-    fn budget(&self) -> Option<Arc<Budget>> {
-        self.row_source.budget()
-    }
-
-    fn clock(&self, head: &[u8]) -> Clock {
-        self.row_source.clock(head)
-    }
-
-    fn scroll(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scroll_range(&RowRange::new(from, to, false))
-    }
-
-    fn scroll_back(&mut self, from: &Bytes, to: &Bytes) -> Result<CellScroll, Fault> {
-        self.scroll_range(&RowRange::new(from, to, true))
-    }
-
-    fn stream_settings(&self) -> StreamSettings {
-        self.row_source.stream_settings()
-    }
-
-    fn allows_module_types(&self) -> bool {
-        self.row_source.allows_module_types()
-    }
-
-    fn compact_limits(&self) -> CompactLimits {
-        self.row_source.compact_limits()
-    }
-
-    fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {
-        self.row_source.usage(db, key, now)
-    }
-
-    fn chance(&mut self) -> u64 {
-        self.row_source.chance()
     }
 }

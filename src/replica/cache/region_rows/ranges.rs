@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::RegionRows;
 use crate::base::scratch::carve;
 use crate::causality::Cell;
-use crate::model::look::RowPage;
+use crate::model::read_keys::RowPage;
 use crate::model::row::after;
 use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};
@@ -234,7 +234,7 @@ impl RegionRows<'_> {
         } else {
             self.store.range(Space::Data, &scan.from, &scan.to, limit)
         };
-        let stored = stored.map_err(|error| Fault::Store(error.to_string()))?;
+        let stored = stored?;
         let last = stored.last().filter(|_| stored.len() >= limit);
         let next = last.map(|(row, _)| scan.beyond(&Bytes::copy_from_slice(row)));
         let mut read = scan.clone();
@@ -311,7 +311,7 @@ fn lay_over(
         }
         (None, _) => pending.next().map(Ok),
         _ => stored.next().map(|found| {
-            let (row, value) = found.map_err(|error| Fault::Store(error.to_string()))?;
+            let (row, value) = found?;
             Ok(joined(&row, b"", &[&value]))
         }),
     };

@@ -11,9 +11,9 @@ use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, Look, RowKey, Span, TextSizes, Ttl, View};
-use crate::replica::Options;
+use crate::model::{Delta, Draft, ReadKeys, RowKey, Span, TextSizes, Ttl, View};
 use crate::replica::tests::{REGION, options};
+use crate::replica::{Options, Replica};
 use crate::ring::Token;
 use crate::storage::MemoryStore;
 
@@ -45,16 +45,16 @@ fn command(
     replica: &Replica,
     key: &str,
     change: impl FnMut(&mut Draft) -> Result<(), Fault>,
-    told: impl FnOnce(),
+    announcement: impl FnOnce(),
 ) -> Option<Delta> {
     let demand = Demand {
         keys: &|| key_set(key),
         length: Length::Unknown,
         may_refuse: true,
     };
-    let replicate = |delta, _| (told(), delta).1;
+    let replicate = |delta, _| (announcement(), delta).1;
     let done = replica.update_keys((REGION, demand), 0, || Ok(()), change, Some(replicate));
-    done.unwrap().1?.told
+    done.unwrap().1?.replicated
 }
 
 fn add(draft: &mut Draft, key: &str, members: impl Iterator<Item = u64>) -> Result<(), Fault> {
@@ -115,7 +115,7 @@ fn change(rng: &mut Rng, key: &str, most: u64) -> impl Fn(&mut Draft) -> Result<
 fn assert_same(one: &Replica, other: &Replica, seed: u64) {
     let all = |replica: &Replica| {
         let keys = ["large", "huge", "a", "b"].map(|key| members(replica, key));
-        let known = (replica.digest(REGION), replica.clock(REGION));
+        let known = (replica.reclaimer().digest(REGION), replica.clock(REGION));
         (keys, known, replica.tally(REGION), replica.ends(REGION))
     };
     assert_eq!(all(one), all(other), "seed {seed}");
@@ -243,7 +243,7 @@ fn long_work_that_needs_a_key_which_it_has_not_named_gets_all_keys() {
 fn a_pull_learns_of_rows_that_came_under_a_reservation() {
     let (peer, replica) = (new(1, usize::MAX), new(2, LONG_ROWS));
     let large = command(&peer, "large", |it| add(it, "large", 0..99), || ());
-    let snapshot = Arc::new(peer.snapshot(REGION).unwrap().0);
+    let snapshot = Arc::new(peer.anti_entropy().snapshot(REGION).unwrap().0);
     let pulling = replica.begin_pull(REGION, &snapshot);
     replica.apply(&large.unwrap(), 0, false).unwrap();
     let doubtful = pulling.take_doubtful().unwrap();

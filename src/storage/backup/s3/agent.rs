@@ -19,12 +19,9 @@ use ureq::unversioned::transport::{
 use ureq::{Agent, Error, Proxy, ProxyProtocol};
 
 use super::S3Error;
+use crate::base::timeouts::storage::{S3_CONNECT_TIMEOUT, S3_IDLE_TIMEOUT};
 use crate::config::{BucketConfig, Proxies};
 use crate::tls;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may be silent.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A client for the server at `url`. `timeout` limits each request.
 pub(super) fn for_server(
@@ -56,9 +53,9 @@ pub(super) fn for_server(
         .user_agent(concat!("redynamo/", env!("CARGO_PKG_VERSION")))
         .http_status_as_error(false)
         .max_redirects(0)
-        .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_per_read(Some(IDLE_TIMEOUT))
-        .timeout_per_write(Some(IDLE_TIMEOUT))
+        .timeout_connect(Some(S3_CONNECT_TIMEOUT))
+        .timeout_per_read(Some(S3_IDLE_TIMEOUT))
+        .timeout_per_write(Some(S3_IDLE_TIMEOUT))
         .timeout_global(Some(timeout))
         .build();
     let connector =

@@ -11,13 +11,10 @@ use ureq::http::Response;
 use ureq::{Agent, Body};
 
 use super::{S3Error, agent, error_code, xml};
+use crate::base::timeouts::storage::{
+    CREDENTIAL_RENEWAL_PAUSE, CREDENTIAL_SERVICE_TIMEOUT, METADATA_TIMEOUT,
+};
 use crate::config::{BucketConfig, RoleSource};
-
-/// Short, because outside EC2 nothing answers at the metadata address.
-const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
-const SERVICE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the old credentials are used after a renewal has failed.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RoleError {
@@ -60,9 +57,9 @@ impl Provider {
         // Through a proxy, a link-local address would give the credentials of the proxy's machine.
         let (url, proxies, timeout) = match &source {
             RoleSource::WebIdentity { endpoint, .. } => {
-                (endpoint, Some(&config.proxies), SERVICE_TIMEOUT)
+                (endpoint, Some(&config.proxies), CREDENTIAL_SERVICE_TIMEOUT)
             }
-            RoleSource::Container { url, .. } => (url, None, SERVICE_TIMEOUT),
+            RoleSource::Container { url, .. } => (url, None, CREDENTIAL_SERVICE_TIMEOUT),
             RoleSource::Instance { endpoint } => (endpoint, None, METADATA_TIMEOUT),
         };
         Ok(Provider::Role(Box::new(Role {
@@ -97,7 +94,7 @@ impl Role {
             Some(issued) if Instant::now() < issued.renew_at => issued,
             // The bucket decides whether the old credentials are still valid.
             Some(old) => self.fetch().unwrap_or_else(|_| Issued {
-                renew_at: Instant::now() + RENEWAL_PAUSE,
+                renew_at: Instant::now() + CREDENTIAL_RENEWAL_PAUSE,
                 ..old
             }),
         };

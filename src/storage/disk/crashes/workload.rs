@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::trace::SPARED_CALLS;
 use crate::base::rng::Rng;
-use crate::storage::room::Room;
+use crate::storage::capacity::DiskCapacity;
 use crate::storage::tables::tests::{add_run, key, make_former_database, noise};
 use crate::storage::wal::{Recovered, Wal};
 use crate::storage::{Batch, Change, DiskOptions, DiskStore, Durability, Space, Store};
@@ -44,7 +44,7 @@ const OPTIONS: DiskOptions = DiskOptions {
     compress: true,
 };
 /// Makes a step of a move 8 KB.
-const ROOM: Room = Room {
+const ROOM: DiskCapacity = DiskCapacity {
     free: 1 << 30,
     size: 512 << 10,
 };

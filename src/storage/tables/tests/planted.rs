@@ -50,7 +50,10 @@ fn delete_a_share(seed: u64, plant: Option<Plant>) -> Result<(), String> {
     let removed = (0..DOCUMENTS).filter(|_| rng.below(100) < percent);
     flush(&tables, removed.map(|n| (key(n), None)));
     disk.tidy(&tables);
-    let (free, least) = (disk.room().free, disk.least_free.load(Ordering::Relaxed));
+    let (free, least) = (
+        disk.capacity().free,
+        disk.least_free.load(Ordering::Relaxed),
+    );
     if least > FREE / 4 * 3 && free > FREE {
         return Ok(());
     }

@@ -1,0 +1,269 @@
+//! The rows that a draft has loaded or changed, and the editor that loads them.
+//!
+//! Outside this module, a row changes only through [`WorkingSet::edit`] or [`WorkingSet::touch`], which first record it for the
+//! savepoint and for ordered reads.
+
+mod collection_rows;
+mod removal_dot;
+mod savepoint;
+
+pub use self::savepoint::Became;
+use self::savepoint::Savepoint;
+use super::*;
+
+/// The rows of a draft, in the order in which they were loaded.
+#[derive(Default)]
+pub struct WorkingSet {
+    rows: SmallVec<[Row; 1]>,
+    /// Where each row is, once there are many.
+    places: BTreeMap<Bytes, usize>,
+    /// By head row, for keys that were read in order after a change.
+    key_changes: BTreeMap<Bytes, KeyChanges>,
+    /// Whether it ever ended a collection by a range tombstone.
+    has_cleared: bool,
+    /// It took back what a former attempt wrote.
+    withdrew: bool,
+    saved: Option<Savepoint>,
+    /// How often it was saved.
+    saves: u32,
+}
+
+/// Loads and edits the rows of a draft, whatever the type of their key.
+pub struct RowEditor<'d> {
+    row_source: &'d mut dyn RowSource,
+    scope: &'d mut DraftScope,
+    set: &'d mut WorkingSet,
+    has_read: &'d mut bool,
+}
+
+impl Draft<'_> {
+    #[inline]
+    pub fn editor(&mut self) -> RowEditor<'_> {
+        RowEditor {
+            row_source: self.row_source,
+            scope: &mut self.scope,
+            set: &mut self.rows,
+            has_read: &mut self.has_read,
+        }
+    }
+}
+
+impl WorkingSet {
+    pub(super) fn at(&self, at: usize) -> &Row {
+        &self.rows[at]
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Row> {
+        self.rows.iter()
+    }
+
+    pub(super) fn into_rows(self) -> impl Iterator<Item = Row> {
+        self.rows.into_iter()
+    }
+
+    pub(super) fn head_row(&self, db: Db, key: &[u8]) -> Bytes {
+        // Most commands have one key, whose head row they load first.
+        let is_head =
+            |row: &&Row| row.key.first() == Some(&db.0) && RowKey::is_head_of(&row.key, key);
+        let known = self.rows.first().filter(is_head);
+        known.map_or_else(|| RowKey::head(db, key), |row| row.key.clone())
+    }
+
+    pub(super) fn edit<'d>(&'d mut self, at: usize, scope: &'d mut DraftScope) -> Edit<'d> {
+        self.keep(at);
+        let row = &mut self.rows[at];
+        Edit {
+            context: scope.context_for(&row.key),
+            row,
+            key_ends: Deadline::Never,
+        }
+    }
+
+    /// Takes in a row that was loaded; answers its place.
+    pub(super) fn place(&mut self, key: Bytes, cell: Arc<Cell>) -> usize {
+        if self.rows.len() >= FEW {
+            if self.places.is_empty() {
+                self.places = self
+                    .rows
+                    .iter()
+                    .enumerate()
+                    .map(|(at, row)| (row.key.clone(), at))
+                    .collect();
+            }
+            self.places.insert(key.clone(), self.rows.len());
+        }
+        let more = cell.summary().is_some();
+        self.rows.push(Row {
+            key,
+            before: cell.clone(),
+            cell,
+            made: SmallVec::new(),
+            superseded: SmallVec::new(),
+            more,
+            collections: None,
+            kept: None,
+        });
+        let at = self.rows.len() - 1;
+        self.mark_stale(at);
+        at
+    }
+
+    pub(super) fn place_of(&self, key: &Bytes) -> Option<usize> {
+        if self.places.is_empty() {
+            self.rows.iter().position(|row| row.key == *key)
+        } else {
+            self.places.get(key).copied()
+        }
+    }
+
+    /// Whether what is stored of the key of `row` is all there is of it: the draft has changed nothing but its head row.
+    pub(super) fn is_as_stored(&self, row: &[u8]) -> bool {
+        !self.withdrew && self.collections_of(row).is_none()
+    }
+
+    /// The up-to-date changes of the key of `row`.
+    pub(super) fn changes_of(&mut self, row: &[u8]) -> &mut KeyChanges {
+        let head = RowKey::head_of(row).unwrap_or_default();
+        let is_new = !self.key_changes.contains_key(&head);
+        let all = is_new.then(|| self.positions_of(&head));
+        let changes = self.key_changes.entry(head.clone()).or_default();
+        changes.stale.extend(all.into_iter().flatten());
+        changes.update(&head, &self.rows);
+        changes
+    }
+
+    /// Notes for the ordered changes of its key, if there are any, that a row is new or about to change.
+    #[inline]
+    fn mark_stale(&mut self, at: usize) {
+        let row = &self.rows[at].key;
+        if !self.key_changes.is_empty()
+            && let Some((head, changes)) =
+                self.key_changes.range_mut::<Bytes, _>(..=row).next_back()
+            && head != row
+            && RowKey::is_of(row, head)
+            && changes.stale.last() != Some(&at)
+        {
+            changes.stale.push(at);
+        }
+    }
+
+    /// Where the draft has the rows of a key, but for its head row.
+    fn positions_of(&self, head: &Bytes) -> Vec<usize> {
+        let is_meant = |at: &usize| {
+            let row = &self.rows[*at].key;
+            row != head && RowKey::is_of(row, head)
+        };
+        if self.places.is_empty() {
+            return (0..self.rows.len()).filter(is_meant).collect();
+        }
+        let places = self.places.range(head.clone()..RowKey::after_key(head));
+        places.map(|(_, at)| *at).filter(is_meant).collect()
+    }
+
+    /// Like [`Draft::positions_of`], but may leave out empty rows.
+    fn live_positions_of(&mut self, head: &Bytes) -> Vec<usize> {
+        if self.places.is_empty() {
+            return self.positions_of(head);
+        }
+        let live: Vec<Bytes> = self.changes_of(head).row_keys().cloned().collect();
+        live.iter().filter_map(|row| self.place_of(row)).collect()
+    }
+
+    /// The collections of the key whose head row is at `head_at`, which are about to change.
+    pub(super) fn touch(&mut self, head_at: usize) -> &mut Collections {
+        self.keep(head_at);
+        let head = &mut self.rows[head_at];
+        head.collections.get_or_insert_with(|| {
+            let stored = head.before.summary().map(|summary| summary.parts.clone());
+            Box::new(Collections {
+                cleared: false,
+                parts: stored.unwrap_or_default(),
+            })
+        })
+    }
+
+    /// The collections of the key of `row`, if the draft has changed them.
+    pub(super) fn collections_of(&self, row: &[u8]) -> Option<&Collections> {
+        let head = if self.places.is_empty() {
+            let is_head = |head: &&Row| head.collections.is_some() && RowKey::is_of(row, &head.key);
+            self.rows.iter().find(is_head)?
+        } else {
+            &self.rows[self.place_of(&RowKey::head_of(row)?)?]
+        };
+        head.collections.as_deref()
+    }
+
+    /// The head rows of the keys whose collections the draft has changed.
+    pub fn changed_collections(&self) -> impl Iterator<Item = &Bytes> {
+        let heads = self.rows.iter().filter(|row| row.collections.is_some());
+        heads.map(|head| &head.key)
+    }
+
+    /// Whether the draft has cleared the key of this row.
+    #[inline]
+    pub(super) fn is_cleared(&self, row: &[u8]) -> bool {
+        self.has_cleared && self.collections_of(row).is_some_and(|it| it.cleared)
+    }
+}
+
+impl RowEditor<'_> {
+    /// Takes back what a former attempt at the same command wrote: as if a command that had seen it
+    /// had deleted it. Its increments stay. What it had replaced stays replaced, and is named once
+    /// more for replicas that it has not reached.
+    pub fn withdraw(&mut self, attempt: &Delta) -> Result<(), Fault> {
+        self.set.withdrew = true;
+        for (key, change) in &attempt.rows {
+            let at = self.locate_row(key.clone())?;
+            self.set.edit(at, self.scope).withdraw(change);
+        }
+        Ok(())
+    }
+
+    /// The place of `key` among the rows, loaded if it was not.
+    pub(super) fn locate(&mut self, key: &[u8]) -> Result<usize, Fault> {
+        self.locate_row(self.set.head_row(self.scope.context().region.db, key))
+    }
+
+    pub(super) fn locate_row(&mut self, key: Bytes) -> Result<usize, Fault> {
+        if let Some(at) = self.set.place_of(&key) {
+            return Ok(at);
+        }
+        let cell = self.load(&key)?;
+        Ok(self.set.place(key, cell))
+    }
+
+    /// Loads a row, unless nothing is there; says whether there is something.
+    pub(super) fn locate_existing(&mut self, key: &Bytes) -> Result<bool, Fault> {
+        *self.has_read = true;
+        if let Some(at) = self.set.place_of(key) {
+            return Ok(!self.set.rows[at].cell.is_empty());
+        }
+        let cell = self.load(key)?;
+        let exists = !cell.is_empty();
+        if exists {
+            self.set.place(key.clone(), cell);
+        }
+        Ok(exists)
+    }
+
+    /// A row that the draft does not have yet.
+    pub(super) fn load(&mut self, key: &Bytes) -> Result<Arc<Cell>, Fault> {
+        // What a clearing of this draft hides was never there to what comes after it.
+        if self.set.is_cleared(key) {
+            Ok(Arc::default())
+        } else {
+            self.scope.enter_region_of(self.row_source, key)?;
+            self.row_source.head(key)
+        }
+    }
+
+    /// The context of the region of `key`.
+    pub(super) fn context_of(&mut self, key: &[u8]) -> Result<DraftContext, Fault> {
+        if !self.scope.covers_all() {
+            return Ok(*self.scope.context());
+        }
+        let head = self.set.head_row(self.scope.context().region.db, key);
+        self.scope.enter_region_of(self.row_source, &head)?;
+        Ok(*self.scope.context_for(&head))
+    }
+}

@@ -1,0 +1,296 @@
+//! Edits of a collection's rows that keep its key summary current, and the ways to clear a collection.
+
+use super::*;
+use crate::base::kind::{RowRole, Tag};
+use crate::base::limits::MAX_ROW_KEY_BYTES;
+use crate::causality::{Clock, KindSummary};
+use crate::model::draft::collections::part_of;
+use crate::model::read_keys::{ExportedElement, HeadFacts, PAGE};
+use crate::model::summarize::move_row;
+
+/// Collections of so many rows are ended row by row: that leaves nothing to be remembered or swept up later.
+const ENDED_BY_ROW: u64 = if cfg!(test) { 4 } else { 32 };
+
+impl RowEditor<'_> {
+    /// Writes rows of a collection that were taken elsewhere; the key may hold other things as well.
+    pub fn put_exported_elements(
+        &mut self,
+        key: &[u8],
+        exported_elements: Vec<ExportedElement>,
+    ) -> Result<(), Fault> {
+        for ExportedElement { tag, name, image } in exported_elements {
+            self.change(key, tag, &name, |edit| edit.put_image(&image))?;
+        }
+        Ok(())
+    }
+
+    /// Runs `change` on the row of an element.
+    pub(in crate::model::draft) fn change<T>(
+        &mut self,
+        key: &[u8],
+        tag: Tag,
+        name: &[u8],
+        change: impl FnOnce(&mut Edit) -> T,
+    ) -> Result<T, Fault> {
+        let head_at = self.locate(key)?;
+        let row = RowKey::element(&self.set.rows[head_at].key, tag, name);
+        if row.len() > MAX_ROW_KEY_BYTES {
+            return Err(Fault::LongName);
+        }
+        self.change_row(head_at, tag, row, change)
+    }
+
+    /// Runs `change` on a row of the key whose head row is at `head_at`.
+    pub(in crate::model::draft) fn change_row<T>(
+        &mut self,
+        head_at: usize,
+        tag: Tag,
+        row: Bytes,
+        change: impl FnOnce(&mut Edit) -> T,
+    ) -> Result<T, Fault> {
+        *self.has_read = true;
+        self.set.touch(head_at);
+        self.set.rows[head_at].more = true;
+        let ends = expiry::of_whole(self.set.rows[head_at].cell.versions());
+        let past = ends.ms().filter(|ms| *ms < self.scope.context().moment.now);
+        let at = self.locate_row(row)?;
+        let before = self.set.rows[at].cell.clone();
+        let mut edit = self.set.edit(at, self.scope);
+        match past {
+            Some(until) => edit.clear_until(until),
+            None => edit.key_ends = ends,
+        }
+        let changed = change(&mut edit);
+        if let Ok([head, row]) = self.set.rows.get_disjoint_mut([head_at, at])
+            && let Some(collections) = &mut head.collections
+            && let Some((kind, (_, name))) = tag.kind().zip(RowKey::split(&row.key))
+        {
+            let part = part_of(&mut collections.parts, kind);
+            move_row(part, tag, name, &before, &row.cell);
+        }
+        Ok(changed)
+    }
+
+    /// Ends what of a key's collections a client has seen.
+    pub(in crate::model::draft) fn clear_named(
+        &mut self,
+        key: &[u8],
+        context: &Context,
+    ) -> Result<(), Fault> {
+        let (Some(clear), parts) = (&context.clear, self.parts_of(key)?) else {
+            return Ok(());
+        };
+        if parts.is_empty() {
+            return Ok(());
+        }
+        let head = self.set.head_row(self.scope.context().region.db, key);
+        let clock = self.row_source.clock(&head);
+        let untouched = self.set.collections_of(&head).is_none();
+        if untouched && parts.iter().all(|part| part.lies_within(clear, &clock)) {
+            return self.clear_parts(key);
+        }
+        // Something came since: that stays.
+        self.clear_rows(key, None, clear)
+    }
+
+    /// Takes what `clear` names out of a key's rows, of all kinds or one.
+    pub(in crate::model::draft) fn clear_rows(
+        &mut self,
+        key: &[u8],
+        kind: Option<Kind>,
+        clear: &Clock,
+    ) -> Result<(), Fault> {
+        self.change_each(key, |tag, cell| {
+            let wanted = kind.is_none() || tag.kind() == kind;
+            let named = wanted && cell.dots().any(|dot| clear.contains(dot));
+            named.then_some(|edit: &mut Edit| {
+                edit.clear_where(|version| clear.contains(version.dot))
+            })
+        })
+    }
+
+    /// Drops a key's range tombstones, once every owner is known to have seen the dots that they
+    /// name.
+    pub fn forget_clears(&mut self, head: &Bytes, dots: &[Dot]) -> Result<(), Fault> {
+        let at = self.locate_row(head.clone())?;
+        let row = &mut self.set.rows[at];
+        let held: SmallVec<[Dot; 2]> = dots
+            .iter()
+            .copied()
+            .filter(|dot| row.cell.holds(*dot))
+            .collect();
+        if !held.is_empty() {
+            Arc::make_mut(&mut row.cell).retain(|version| !held.contains(&version.dot));
+            row.superseded.extend(held);
+        }
+        Ok(())
+    }
+
+    pub(in crate::model::draft) fn parts_of(&mut self, key: &[u8]) -> Result<Parts, Fault> {
+        Ok(self.known_of(key)?.parts().into())
+    }
+
+    /// What a key's head row tells, without the command having looked at it.
+    pub(in crate::model::draft) fn known_of(&mut self, key: &[u8]) -> Result<HeadFacts, Fault> {
+        let at = self.locate(key)?;
+        let head = &self.set.rows[at];
+        let changed = head.collections.as_ref().map(|it| it.parts.clone());
+        check!(
+            changed.is_some() || head.cell.summary() == head.before.summary(),
+            "the summary of an untouched key has changed"
+        );
+        Ok(HeadFacts {
+            head: head.cell.clone(),
+            changed,
+        })
+    }
+
+    /// Ends the collections under a key, be they to be seen or not: row by row if they are few, else by naming all that
+    /// is known of the region.
+    pub(in crate::model::draft) fn clear_parts(&mut self, key: &[u8]) -> Result<(), Fault> {
+        let parts = self.parts_of(key)?;
+        if parts.iter().all(KindSummary::is_spent) {
+            return Ok(());
+        }
+        let rows: u64 = parts.iter().map(|part| part.rows).sum();
+        let head_at = self.locate(key)?;
+        self.set.touch(head_at);
+        let by_row = rows <= ENDED_BY_ROW;
+        let DraftContext { actor, forgot, .. } = self.context_of(key)?;
+        if by_row
+            || (rows <= WALKED
+                && parts
+                    .iter()
+                    .any(|part| part.has_foreign_shares(Some(actor), forgot)))
+        {
+            self.end_rows(key, by_row)?;
+        }
+        if !by_row {
+            self.clear_by_clock(head_at);
+        }
+        Ok(())
+    }
+
+    /// Subtracts removed sums from counters that other actors extended before they learned of the
+    /// removal. Takes the rows, each with the sums seen there.
+    pub fn take_off(&mut self, head: &Bytes, seen: &[((Tag, Bytes), Seen)]) -> Result<(), Fault> {
+        let head_at = self.locate_row(head.clone())?;
+        for ((tag, row), seen) in seen {
+            if self.locate_existing(row)? {
+                self.change_row(head_at, *tag, row.clone(), |edit| edit.take_off(seen))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes what is left in the head row of a key that is absent, or is to be; says whether there was anything.
+    pub(in crate::model::draft) fn sweep_head(&mut self, key: &[u8]) -> Result<bool, Fault> {
+        let spent = |version: &Version| version.payload.is_tombstone();
+        let at = self.locate(key)?;
+        let mut head = self.set.edit(at, self.scope);
+        let all_spent = head.row.cell.versions().iter().all(spent);
+        if !all_spent {
+            head.clear_out();
+        }
+        Ok(!all_spent)
+    }
+
+    /// Changes rows of a key, elements and those beside them, as `choose` says of each: what is in the draft already first,
+    /// then what is stored, a page at a time.
+    fn change_each<C: FnOnce(&mut Edit)>(
+        &mut self,
+        key: &[u8],
+        choose: impl Fn(Tag, &Cell) -> Option<C>,
+    ) -> Result<(), Fault> {
+        *self.has_read = true;
+        let (head_at, known) = (self.locate(key)?, self.set.rows.len());
+        let head = self.set.rows[head_at].key.clone();
+        let own = self.set.live_positions_of(&head).into_iter();
+        let own = own.map(|at| &self.set.rows[at]);
+        let mut page: Vec<(Bytes, Arc<Cell>)> =
+            own.map(|row| (row.key.clone(), row.cell.clone())).collect();
+        let mut from = Some(head.clone()).filter(|_| !self.set.is_cleared(&head));
+        let end = RowKey::after_key(&head);
+        loop {
+            for (row, cell) in page {
+                let tag = RowKey::split(&row).map(|(tag, _)| tag);
+                let tag = tag.filter(|tag| {
+                    matches!(tag.role(), RowRole::Element | RowRole::Side) && !cell.is_empty()
+                });
+                if let Some((tag, change)) = tag.and_then(|tag| Some((tag, choose(tag, &cell)?))) {
+                    self.change_row(head_at, tag, row, change)?;
+                }
+            }
+            let Some(first) = from else { return Ok(()) };
+            (page, from) = self.row_source.range(&first, &end, PAGE)?;
+            page.retain(|(row, _)| self.set.place_of(row).is_none_or(|at| at >= known));
+        }
+    }
+
+    /// Removes rows one by one: all of them, or those in which others' counters have run, or that remember it.
+    fn end_rows(&mut self, key: &[u8], all: bool) -> Result<(), Fault> {
+        let DraftContext { actor, forgot, .. } = self.context_of(key)?;
+        let runs_elsewhere = |share: Dot| share.actor != actor || share.counter <= forgot;
+        let foreign = |version: &Version| {
+            share_of(version).is_some_and(|(share, _)| runs_elsewhere(share))
+                || seen_in(version).is_some()
+        };
+        self.change_each(key, |_, cell| {
+            let wanted = all || cell.versions().iter().any(foreign);
+            wanted.then_some(|edit: &mut Edit| edit.clear_out())
+        })
+    }
+
+    fn clear_by_clock(&mut self, head_at: usize) {
+        let head = self.set.rows[head_at].key.clone();
+        let mut clear = self.row_source.clock(&head);
+        self.set.keep(head_at);
+        self.set.rows[head_at].supersede_clears(&mut clear);
+        self.set
+            .edit(head_at, self.scope)
+            .write(Payload::RangeTombstone(clear));
+        for at in self.set.live_positions_of(&head) {
+            self.set.keep(at);
+            // What others' counters left behind is what stays.
+            self.set.rows[at]
+                .supersede(|version| !matches!(version.payload, Payload::CounterTombstone(_)));
+        }
+        self.set.has_cleared = true;
+        let collections = self.set.touch(head_at);
+        collections.cleared = true;
+        collections.parts.clear();
+    }
+}
+
+impl Edit<'_> {
+    /// Removes what was written until a deadline that has passed.
+    fn clear_until(&mut self, until: u64) {
+        self.clear_where(|version| version.stamp.ms() <= until);
+    }
+
+    fn clear_where(&mut self, ended: impl Fn(&Version) -> bool) {
+        let going: SmallVec<[Version; 2]> = self
+            .row
+            .cell
+            .versions()
+            .iter()
+            .filter(|v| ended(v))
+            .cloned()
+            .collect();
+        let seen = seen_by_replacing(going.iter());
+        self.row.supersede(ended);
+        self.leave_counter_tombstone(self.still_needed(seen));
+    }
+}
+
+impl Row {
+    /// Takes out what ended collections before, in favour of what ends them now and names as much.
+    fn supersede_clears(&mut self, clear: &mut Clock) {
+        let former: SmallVec<[Dot; 2]> = self.cell.cleared().map(|(dot, _)| dot).collect();
+        self.cell.cleared().for_each(|(_, clock)| clear.join(clock));
+        if !former.is_empty() {
+            Arc::make_mut(&mut self.cell).retain(|version| !former.contains(&version.dot));
+            self.superseded.extend(former);
+        }
+    }
+}

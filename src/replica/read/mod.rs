@@ -1,0 +1,98 @@
+//! Reading rows outside a command: single cells, walks, copies of regions and prefetching.
+
+pub(super) mod backup;
+mod prefetch;
+mod sendable;
+pub(super) mod shown;
+pub(super) mod walk;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::Region;
+use crate::causality::{Cell, Clock};
+use crate::model::{Fault, KeySet, RowKey, RowSource};
+use crate::replica::cache::region_rows::RegionRows;
+use crate::replica::cache::row_cache::RowCache;
+use crate::replica::region::{RegionState, span};
+use crate::replica::region_table::RegionTable;
+use crate::replica::{IntakeGate, LongWork, Pages, Replica};
+use crate::ring::partition::Partitions;
+use crate::storage::{Committer, Store};
+
+/// Reads a replica's rows. It has no access to the apply path.
+pub struct RowReader<'a> {
+    store: &'a dyn Store,
+    committer: &'a Committer,
+    partitions: Partitions,
+    regions: &'a RegionTable,
+    long_work: &'a Arc<LongWork>,
+    row_cache: &'a RowCache,
+    pages: &'a Arc<Pages>,
+    intake: &'a IntakeGate,
+}
+
+impl Replica {
+    #[inline]
+    pub fn reader(&self) -> RowReader<'_> {
+        RowReader {
+            store: &*self.store,
+            committer: &self.committer,
+            partitions: self.partitions,
+            regions: &self.regions,
+            long_work: &self.long_work,
+            row_cache: &self.row_cache,
+            pages: &self.pages,
+            intake: &self.intake,
+        }
+    }
+}
+
+impl<'a> RowReader<'a> {
+    /// The rows of a region whose lock the caller holds.
+    #[inline]
+    pub(super) fn rows(&self, state: &'a RegionState) -> RegionRows<'a> {
+        RegionRows::new(
+            (self.row_cache, self.store, self.pages),
+            state,
+            self.long_work,
+        )
+    }
+
+    /// What clears hide of a row: that of its region, and for a row of a collection that of its key.
+    pub(super) fn hides(&self, state: &RegionState, row: &Bytes) -> Result<Option<Clock>, Fault> {
+        let of_key = if !RowKey::is_head(row)
+            && let Some(head) = RowKey::head_of(row)
+        {
+            let head = self.rows(state).head(&head)?;
+            head.hides().map(std::borrow::Cow::into_owned)
+        } else {
+            None
+        };
+        Ok(match (of_key, &state.clear) {
+            (Some(mut hides), Some(clear)) => {
+                hides.join(clear);
+                Some(hides)
+            }
+            (hides, clear) => hides.or_else(|| clear.clone()),
+        })
+    }
+
+    /// The cell of a row as this replica has it.
+    pub fn cell(&self, region: Region, row: &Bytes) -> Result<Arc<Cell>, Fault> {
+        match self.regions.existing_for(region, &|| KeySet::of_row(row))? {
+            Some(state) => {
+                self.intake.check_stored(&state)?;
+                self.rows(&state).head(row)
+            }
+            None => Ok(Arc::default()),
+        }
+    }
+}
+
+/// Returns the half-open range of a region's row keys.
+pub(super) fn row_bounds(partitions: Partitions, region: Region) -> [Bytes; 2] {
+    let (first, width) = span(partitions, region.partition);
+    [first, first + width].map(|token| RowKey::bound(region.db, token))
+}

@@ -1,0 +1,183 @@
+//! Walks over the stored head rows of a region, in the order of their tokens.
+
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::RowReader;
+use crate::base::id::Region;
+use crate::base::kind::Kind;
+use crate::causality::{Cell, Clock};
+use crate::model::read_keys::kind_of_head;
+use crate::model::{Fault, RowKey};
+use crate::replica::cache::row_cache::{decode, without_hidden};
+use crate::replica::read::row_bounds;
+use crate::replica::region::span;
+use crate::ring::slot::Token;
+use crate::storage::Space;
+
+/// Rows of one key that are passed over one by one.
+pub(super) const MANY_ROWS: usize = 64;
+
+/// A key that a scan came by.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScannedKey {
+    /// Where it lies.
+    pub token: Token,
+    /// Its name.
+    pub key: Bytes,
+}
+
+impl RowReader<'_> {
+    /// Visible keys of a region, or those that are `of` a kind, from token `from` on; about `count` of them, but never a part of those that share a
+    /// token. With them the token to go on from, if there may be more.
+    pub fn scan(
+        &self,
+        region: Region,
+        from: u64,
+        count: usize,
+        now: u64,
+        of: Option<Kind>,
+    ) -> Result<(Vec<ScannedKey>, Option<u64>), Fault> {
+        let mut keys: Vec<ScannedKey> = Vec::new();
+        let mut next = None;
+        self.walk(region, from, u64::MAX, |token, key, cell| {
+            if keys.len() >= count && keys.last().is_some_and(|last| last.token != token) {
+                next = Some(token.raw());
+                return ControlFlow::Break(());
+            }
+            if kind_of_head(cell, now).is_some_and(|kind| of.is_none_or(|of| of == kind)) {
+                keys.push(ScannedKey { token, key });
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok((keys, next))
+    }
+
+    /// The keys whose first deadline lies in a period, as far as the expiry index is in memory. Blocks.
+    pub fn keys_expiring(&self, region: Region, period: Range<u64>) -> Result<Vec<Bytes>, Fault> {
+        let tokens = self
+            .regions
+            .existing(region)
+            .map(|state| state.expiry_index.within(period));
+        let mut keys = Vec::new();
+        let Some(tokens) = tokens.filter(|it| !it.is_empty()) else {
+            return Ok(keys);
+        };
+        // A walk finds only what the store has.
+        self.committer.commit_pending();
+        for token in tokens {
+            self.walk(region, token.raw(), token.raw() + 1, |_, key, _| {
+                keys.push(key);
+                ControlFlow::Continue(())
+            })?;
+        }
+        Ok(keys)
+    }
+
+    /// Shows each key of a region with its head row. Blocks.
+    pub fn each_head(
+        &self,
+        region: Region,
+        mut each: impl FnMut(&[u8], &Cell),
+    ) -> Result<(), Fault> {
+        self.committer.commit_pending();
+        self.walk(region, 0, u64::MAX, |_, key, cell| {
+            each(&key, cell);
+            ControlFlow::Continue(())
+        })
+    }
+
+    /// Row keys that are stored for a region, hidden ones too.
+    pub(in crate::replica) fn stored_rows(&self, region: Region) -> Result<Vec<Bytes>, Fault> {
+        // Rows on their way to the store would be missed. Rare enough (a clear that does not hide all) to wait for.
+        self.committer.commit_pending();
+        let [first, end] = row_bounds(self.partitions, region);
+        let mut rows = Vec::new();
+        self.store.visit(Space::Data, &first, &end, &mut |row, _| {
+            rows.push(Bytes::copy_from_slice(row));
+            ControlFlow::Continue(())
+        })?;
+        Ok(rows)
+    }
+
+    /// Calls `each` with the visible head rows of a region, of tokens from `from` to before `to`, until it breaks. Other
+    /// rows are passed over, many of them by a new search.
+    pub(in crate::replica) fn walk(
+        &self,
+        region: Region,
+        from: u64,
+        to: u64,
+        mut each: impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
+    ) -> Result<(), Fault> {
+        let (start, width) = span(self.partitions, region.partition);
+        let bound = |token| RowKey::bound(region.db, token);
+        let mut from = Some(bound(from.max(start)));
+        let end = bound(to.min(start + width));
+        while let Some(first) = from.take() {
+            from = self.walk_until_many(region, &first, &end, &mut each)?;
+        }
+        Ok(())
+    }
+
+    /// Walks head rows until it meets a key with many rows; returns the row key to resume at.
+    fn walk_until_many(
+        &self,
+        region: Region,
+        first: &Bytes,
+        end: &Bytes,
+        each: &mut impl FnMut(Token, Bytes, &Cell) -> ControlFlow<()>,
+    ) -> Result<Option<Bytes>, Fault> {
+        let Some(state) = self.regions.existing(region) else {
+            return Ok(None);
+        };
+        self.intake.check_stored(&state)?;
+        let clear = state.clear.clone();
+        drop(state);
+        let mut failed = None;
+        let mut passed = 0;
+        let mut next = None;
+        self.store.visit(Space::Data, first, end, &mut |row, raw| {
+            if !RowKey::is_head(row) {
+                passed += 1;
+                next = RowKey::head_of(row)
+                    .filter(|_| passed >= MANY_ROWS)
+                    .map(|head| RowKey::after_key(&head));
+                return if next.is_some() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                };
+            }
+            passed = 0;
+            match self.scanned(region, row, raw, clear.as_ref()) {
+                Ok((parts, cell)) => each(parts.token, parts.key, &cell),
+                Err(error) => {
+                    failed = Some(error);
+                    ControlFlow::Break(())
+                }
+            }
+        })?;
+        failed.map_or(Ok(next), Err)
+    }
+
+    /// A head row as it was found.
+    fn scanned(
+        &self,
+        region: Region,
+        row: &[u8],
+        raw: &[u8],
+        clear: Option<&Clock>,
+    ) -> Result<(RowKey, Arc<Cell>), Fault> {
+        let row = Bytes::copy_from_slice(row);
+        let parts = RowKey::decode(row.clone())
+            .map_err(|error| Fault::Store(format!("a row key: {error}")))?;
+        let cell = Arc::new(decode(raw)?);
+        match (clear, cell.summary()) {
+            // Its key summary may be that of before the clear.
+            (Some(_), Some(_)) => Ok((parts, self.cell(region, &row)?)),
+            (clear, _) => Ok((parts, without_hidden(cell, clear))),
+        }
+    }
+}
