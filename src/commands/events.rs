@@ -17,7 +17,7 @@ use crate::base::id::Db;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};
-use crate::model::read_keys::kind_of_head;
+use crate::model::key_reader::kind_of_head;
 use crate::model::{Became, Draft, RowKey, Visible};
 
 /// Which events are published, and where to.

@@ -21,9 +21,9 @@ use redynamo::commands::scripting::{
 };
 use redynamo::commands::{Call, CommandError, Prefixed, Session, resolve};
 use redynamo::lua::{self, Called, Program};
-use redynamo::model::read_keys::{RowPage, kind_of_head};
+use redynamo::model::key_reader::{RowPage, kind_of_head};
 use redynamo::model::{
-    Draft, DraftContext, Fault, ReadKeys, RowKey, RowSource, View, reindex, summarize,
+    Draft, DraftContext, Fault, KeyReader, RowKey, RowSource, View, reindex, summarize,
 };
 use redynamo::resp::{Arguments, Reply, inline};
 use redynamo::ring::partition::Partitions;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::read_keys::kind_of_head;
+use super::key_reader::kind_of_head;
 use crate::base::kind::Kind;
 use crate::causality::Cell;
 use crate::causality::expiry::{Deadline, of_whole};

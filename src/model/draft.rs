@@ -26,8 +26,8 @@ pub use self::regions::{DraftScope, RegionChanges};
 pub use self::working_set::{Became, RowEditor, WorkingSet};
 use super::delta::Delta;
 use super::image::Image;
+use super::key_reader::{KeyReader, Parts};
 use super::order;
-use super::read_keys::{Parts, ReadKeys};
 use super::row::RowKey;
 use super::text::ReadText;
 use super::view::{Fault, KeyUsage, RowSource, UNISSUED};
@@ -424,7 +424,7 @@ impl<'a> Draft<'a> {
         self.has_read = true;
         let mut row = self.edit(key)?;
         if row.row.more {
-            return self.reap_collections(key, &may, super::read_keys::PAGE as u64);
+            return self.reap_collections(key, &may, super::key_reader::PAGE as u64);
         }
         let spent = |version: &Version| version.payload.is_tombstone();
         if row.row.cell.versions().iter().all(spent) || row.visible().is_some() {

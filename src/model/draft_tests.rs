@@ -9,7 +9,7 @@ use crate::base::id::{ClusterId, Db, Partition};
 use crate::base::num::parse_i64;
 use crate::causality::context::ContextKey;
 use crate::causality::{Clock, Stamp};
-use crate::model::read_keys::RowPage;
+use crate::model::key_reader::RowPage;
 
 const NOW: u64 = 1_000;
 

@@ -211,7 +211,7 @@ impl HeadFacts {
 pub type ExportedElements = (Vec<ExportedElement>, Option<Bytes>);
 
 /// Reading a key's rows. The texts of all but head rows come whole.
-pub trait ReadKeys: ReadText {
+pub trait KeyReader: ReadText {
     /// Wall time, in milliseconds since the epoch.
     fn now(&self) -> u64;
 
@@ -631,7 +631,7 @@ fn elements(
     rows.filter_map(move |row| row.map(|row| Element::visible(row, held, now)).transpose())
 }
 
-impl ReadKeys for View<'_> {
+impl KeyReader for View<'_> {
     fn now(&self) -> u64 {
         View::now(self)
     }

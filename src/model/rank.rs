@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::read_keys::PAGE;
+use super::key_reader::PAGE;
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
 use super::visible::Visible;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::read_keys::PAGE;
+use super::key_reader::PAGE;
 use super::row::RowKey;
 use super::summarize::{TouchedRow, index_of, indexed_by, without};
 use super::view::{Fault, RowSource};

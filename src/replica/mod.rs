@@ -52,7 +52,7 @@ use crate::base::id::{ActorId, Db, NodeId, Region};
 use crate::base::invariant;
 use crate::causality::context::Sealer;
 use crate::causality::{Cell, Clock, Dot, Moment, Stamp};
-use crate::model::read_keys::RowPage;
+use crate::model::key_reader::RowPage;
 use crate::model::{Changed, Delta, Draft, Fault, KeySet, RowSource, View};
 use crate::ring::partition::Partitions;
 use crate::storage::{Committer, Damage, Store, StoreError, SyncPolicy, Ticket};

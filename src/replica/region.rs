@@ -24,7 +24,7 @@ use crate::base::id::{ActorId, Partition, Region};
 use crate::base::invariant::{check, enforce};
 use crate::causality::{Cell, Clock, Dot, KeySummary, Moment, Payload, RowChange};
 use crate::model::delta::put_region;
-use crate::model::read_keys::{kind_of_head, next_end_of_head};
+use crate::model::key_reader::{kind_of_head, next_end_of_head};
 use crate::model::{DraftContext, Fault, KeySet, Visible};
 use crate::ring::partition::Partitions;
 use crate::ring::slot::Token;

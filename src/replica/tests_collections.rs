@@ -9,10 +9,10 @@ use super::*;
 use crate::base::kind::{Kind, RowRole, Tag};
 use crate::base::rng::Rng;
 use crate::causality::{KeySummary, Known};
+use crate::model::key_reader::PAGE;
 use crate::model::name::name_of;
-use crate::model::read_keys::PAGE;
 use crate::model::summarize::index_of;
-use crate::model::{Element, ReadKeys, Span, rank};
+use crate::model::{Element, KeyReader, Span, rank};
 use crate::storage::HashTree;
 use crate::storage::tree::LEAVES;
 
@@ -82,12 +82,8 @@ fn count(replica: &Replica, key: &str) -> Option<u64> {
 }
 
 fn summary(replica: &Replica, head: &Bytes) -> Option<KeySummary> {
-    replica
-        .reader()
-        .cell(REGION, head)
-        .unwrap()
-        .summary()
-        .cloned()
+    let cell = replica.reader().cell(REGION, head).unwrap();
+    cell.summary().cloned()
 }
 
 fn stored(replica: &Replica) -> usize {
@@ -97,22 +93,17 @@ fn stored(replica: &Replica) -> usize {
 
 /// Sweeps up what was cleared.
 pub(super) fn sweep(replica: &Replica) {
-    for head in replica.reclaimer().ended(REGION) {
-        let Some(hidden) = replica.reclaimer().hidden_in(REGION, &head).unwrap() else {
+    let reclaimer = replica.reclaimer();
+    for head in reclaimer.ended(REGION) {
+        let Some(hidden) = reclaimer.hidden_in(REGION, &head).unwrap() else {
             continue;
         };
         replica.committer.commit_pending();
         let mut from = Some(Bytes::new());
         while let Some(row) = from {
-            from = replica
-                .reclaimer()
-                .purge_key(REGION, &head, &row, 3)
-                .unwrap();
+            from = reclaimer.purge_key(REGION, &head, &row, 3).unwrap();
         }
-        replica
-            .reclaimer()
-            .purged_key(REGION, &head, &hidden)
-            .unwrap();
+        reclaimer.purged_key(REGION, &head, &hidden).unwrap();
         replica.committer.commit_pending();
     }
 }
@@ -368,10 +359,8 @@ fn a_clear_of_the_region_takes_collections_and_what_it_did_not_see_stays() {
         (members(&again, "k"), again.tally(REGION).keys),
         (vec!["beside".to_owned()], 1)
     );
-    let (found, mut from) = (
-        again.reclaimer().hidden_until(REGION).unwrap(),
-        Some(Bytes::new()),
-    );
+    let found = again.reclaimer().hidden_until(REGION).unwrap();
+    let mut from = Some(Bytes::new());
     while let Some(row) = from {
         again.committer.commit_pending();
         from = again.reclaimer().purge(REGION, found, &row, 7).unwrap();

@@ -4,7 +4,7 @@
 use super::collections::{World, sweep};
 use super::*;
 use crate::causality::counter::share_of;
-use crate::model::ReadKeys;
+use crate::model::KeyReader;
 
 const KEY: &[u8] = b"a";
 /// So many that what others have counted is not told at once.

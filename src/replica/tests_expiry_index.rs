@@ -18,7 +18,7 @@ enum Step {
     /// All but so many deadlines are spilled.
     Spill(u64),
     /// A turn of the reaper looks for one key, and reaps nothing.
-    ReadKeys,
+    KeyReader,
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -32,7 +32,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         3 => Just(Step::Tell),
         1 => Just(Step::Restart),
         2 => (0..3u64).prop_map(Step::Spill),
-        2 => Just(Step::ReadKeys),
+        2 => Just(Step::KeyReader),
     ]
 }
 
@@ -64,7 +64,7 @@ impl Side {
                 .for_each(|delta| apply(&other.replica, &delta)),
             Step::Restart => self.replica = stop_and_start(&self.store, &self.replica, 9),
             Step::Spill(kept) => self.replica.reclaimer().spill_deadlines(kept * 8 * 32),
-            Step::ReadKeys => drop(self.replica.reclaimer().expired(REGION, now, 1).unwrap()),
+            Step::KeyReader => drop(self.replica.reclaimer().expired(REGION, now, 1).unwrap()),
             _ => self.change(step, key, now),
         }
         self.replica.committer.commit_pending();

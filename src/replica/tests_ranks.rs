@@ -110,7 +110,7 @@ fn a_large_collection_is_counted_in_turns_between_which_others_change_it() {
 }
 
 fn check_places(
-    look: &mut impl ReadKeys,
+    look: &mut impl KeyReader,
     there: &BTreeSet<String>,
     rng: &mut Rng,
 ) -> Result<(), Fault> {

@@ -13,8 +13,8 @@ use crate::base::murmur::murmur64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::CommandError;
 use crate::commands::core::modules::check_members;
-use crate::model::read_keys::Span;
-use crate::model::{Draft, Fault, HeldKind, ReadKeys, Ttl};
+use crate::model::key_reader::Span;
+use crate::model::{Draft, Fault, HeldKind, KeyReader, Ttl};
 use crate::rdb::bloom::{BloomHeader, BloomLayer};
 
 pub(super) const NOT_FOUND: &str = "ERR not found";
@@ -60,7 +60,7 @@ fn bits_of(shape: BloomLayer, [first, step]: [u64; 2]) -> impl Iterator<Item = (
     })
 }
 
-impl<'a, L: ReadKeys> Filter<'a, L> {
+impl<'a, L: KeyReader> Filter<'a, L> {
     pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Self, Fault> {
         let (held, now, mut layers) = (reader.open(key, Kind::Bloom)?, reader.now(), Vec::new());
         if let Some(held) = held {

@@ -14,7 +14,7 @@ use crate::commands::patch::{CommandSink, Patch};
 use crate::commands::stream::stream_changes;
 use crate::model::dirty::{Dirty, FormerRows};
 use crate::model::name::member_of;
-use crate::model::{Fault, HeldKind, ReadKeys, RowKey, View, Visible};
+use crate::model::{Fault, HeldKind, KeyReader, RowKey, View, Visible};
 use crate::rdb::write::RdbVersion;
 use crate::resp::encode_command;
 

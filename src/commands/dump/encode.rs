@@ -12,9 +12,9 @@ use crate::commands::elements::piece;
 use crate::commands::json::JsonRows;
 use crate::commands::stream::StreamEncoder;
 use crate::model::ReadText;
+use crate::model::key_reader::{PAGE, seen};
 use crate::model::name::member_of;
-use crate::model::read_keys::{PAGE, seen};
-use crate::model::{Element, Fault, HeldKind, ReadKeys, RowKey, View, Visible};
+use crate::model::{Element, Fault, HeldKind, KeyReader, RowKey, View, Visible};
 use crate::rdb::write::{CollectionWriter, EncodedValue, RdbVersion};
 
 /// A key as Redis is to have it.

@@ -6,8 +6,8 @@ use super::changes::Changes;
 use crate::base::kind::Kind;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
-use crate::model::read_keys::PAGE;
-use crate::model::{Fault, HeldKind, ReadKeys, RowKey, Span, View, Visible};
+use crate::model::key_reader::PAGE;
+use crate::model::{Fault, HeldKind, KeyReader, RowKey, Span, View, Visible};
 
 /// A position, and the element that is there now.
 type Placed = (Bytes, Bytes);

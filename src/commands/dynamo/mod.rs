@@ -33,7 +33,7 @@ use crate::causality::expiry::Deadline;
 use crate::causality::{Cell, Dot, Value, Version};
 use crate::model::ReadText;
 use crate::model::score::{of_value, to_value};
-use crate::model::{Draft, Fault, ReadKeys, RowKey, View, Visible};
+use crate::model::{Draft, Fault, KeyReader, RowKey, View, Visible};
 use crate::resp::Reply;
 
 pub(super) const SINCE: &str = "0.1.0";
@@ -202,9 +202,9 @@ impl Of {
 
     /// Resolves the element against the key's content: to a sorted-set member if the key holds a
     /// sorted set, or from a list index to its row.
-    fn settled(self, reader: &mut impl ReadKeys, key: &[u8]) -> Result<Of, CommandError> {
+    fn settled(self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Of, CommandError> {
         let held =
-            |reader: &mut _, kind| ReadKeys::holds(reader, key).map(|holds| holds.part(kind));
+            |reader: &mut _, kind| KeyReader::holds(reader, key).map(|holds| holds.part(kind));
         match self.kind {
             Kind::Set if held(reader, Kind::Zset)?.is_some() => Ok(Of {
                 kind: Kind::Zset,
@@ -226,11 +226,11 @@ impl Of {
     }
 
     /// Its row, by which its contexts are named.
-    fn row(&self, reader: &impl ReadKeys, key: &[u8]) -> Bytes {
+    fn row(&self, reader: &impl KeyReader, key: &[u8]) -> Bytes {
         RowKey::element(&reader.head_row(key), self.kind.tag(), &self.name)
     }
 
-    fn cell(&self, reader: &mut impl ReadKeys, key: &[u8]) -> Result<Arc<Cell>, Fault> {
+    fn cell(&self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Arc<Cell>, Fault> {
         let Some(held) = reader.holds(key)?.part(self.kind) else {
             return Ok(Arc::default());
         };

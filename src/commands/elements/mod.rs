@@ -16,10 +16,10 @@ use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::base::num::{parse_i64, parse_u64};
 use crate::base::rng::Rng;
+use crate::model::key_reader::{HeldKind, PAGE, Span};
 pub use crate::model::name::name_of;
 use crate::model::name::{self, HASH_BYTES};
-use crate::model::read_keys::{HeldKind, PAGE, Span};
-use crate::model::{Element, Fault, ReadKeys, View};
+use crate::model::{Element, Fault, KeyReader, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// The member or field that an element is.
@@ -103,7 +103,7 @@ pub enum Draw {
 /// Draws random elements of an opened collection. A draw of distinct elements is limited to its
 /// size.
 pub fn draw(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     draw: Draw,
@@ -152,7 +152,7 @@ pub fn draw(
 
 /// One of the few elements behind a random hash.
 fn draw_one(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     rng: &mut Rng,
@@ -177,7 +177,7 @@ const MAX_PAGES: usize = 64;
 
 /// Adds the elements from a name on until there are `enough` or no more: pages may hold many that have ended.
 fn follow(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     from: &[u8],
@@ -199,7 +199,7 @@ fn follow(
 
 /// So many of all elements, each as likely as any other.
 fn sample(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     count: u64,
@@ -226,7 +226,7 @@ fn sample(
 /// `COUNT` and the cursor.
 pub fn scan(
     call: &Call,
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     kind: Kind,
     show: impl Fn(&Element, u64, bool) -> Vec<Reply>,
 ) -> Answer {

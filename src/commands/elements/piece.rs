@@ -11,13 +11,13 @@ use super::member_of;
 use super::scored::Scored;
 use crate::base::kind::Kind;
 use crate::base::num::parse_i64;
+use crate::model::key_reader::HeldKind;
 pub use crate::model::order::MOST;
-use crate::model::read_keys::HeldKind;
-use crate::model::{Element, Fault, ReadKeys, order};
+use crate::model::{Element, Fault, KeyReader, order};
 
 /// How Redis would keep a collection, as `OBJECT ENCODING` says it; with its elements, in order, if that is in one piece.
 pub fn encoding(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
 ) -> Result<(&'static str, Option<Vec<Element>>), Fault> {

@@ -8,8 +8,8 @@ use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::Answer;
 use crate::commands::elements::piece;
 use crate::commands::list;
-use crate::model::read_keys::written_ms;
-use crate::model::{ReadKeys, View};
+use crate::model::key_reader::written_ms;
+use crate::model::{KeyReader, View};
 use crate::resp::Reply;
 
 /// Longest string that Redis keeps in one piece with its header, in bytes.

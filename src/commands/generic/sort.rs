@@ -16,7 +16,7 @@ use crate::commands::elements::member_of;
 use crate::commands::list;
 use crate::commands::zset::RankWindow;
 use crate::model::name::name_of;
-use crate::model::{Draft, Fault, ReadKeys, View};
+use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 /// The parsed options of `SORT`.
@@ -253,7 +253,7 @@ fn number(text: &[u8]) -> Option<f64> {
 
 /// The elements of a key in the order in which it has them.
 fn elements_of(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
 ) -> Result<(Option<Kind>, Vec<Bytes>), CommandError> {
     let (holds, now) = (reader.holds(key)?, reader.now());

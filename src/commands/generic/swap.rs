@@ -16,8 +16,8 @@ use crate::commands::core::errors::{Answer, CommandError, DB_OUT_OF_RANGE};
 use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::{ClientMode, Session};
 use crate::commands::core::spec::ClusterCall;
-use crate::model::read_keys::ExportedElement;
-use crate::model::{Draft, Fault, Image, KeyContents, ReadKeys};
+use crate::model::key_reader::ExportedElement;
+use crate::model::{Draft, Fault, Image, KeyContents, KeyReader};
 use crate::resp::Reply;
 
 /// The error for databases beyond the limits.

@@ -16,7 +16,7 @@ use super::core::spec::{Flags, Group, Handler, KeySearch, Keys, ReadFn, Spec, Wr
 use super::zset::{Conditions, add, score};
 use crate::base::kind::Kind;
 use crate::base::num::{format_17_places, parse_f64};
-use crate::model::{Draft, ReadKeys, View};
+use crate::model::{Draft, KeyReader, View};
 use crate::resp::Reply;
 
 pub use search::to_store;

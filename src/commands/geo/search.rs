@@ -10,9 +10,9 @@ use crate::base::num::parse_f64;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::zset::{RankWindow, Scored, place_at, replace, score};
-use crate::model::read_keys::{HeldKind, PAGE};
+use crate::model::key_reader::{HeldKind, PAGE};
 use crate::model::score::place_of;
-use crate::model::{Draft, Fault, ReadKeys, View};
+use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 /// The keys of GEORADIUS and GEORADIUSBYMEMBER: where places are, and where they are written.
@@ -84,7 +84,7 @@ impl Source<'_> {
     /// Where a member is; nowhere as long as there is no key.
     fn point(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         member: &Bytes,
     ) -> Result<Option<Point>, CommandError> {
         if self.held.is_none() {
@@ -100,7 +100,7 @@ impl Source<'_> {
 impl Asked {
     fn parse(
         call: &Call,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
     ) -> Result<(Asked, Option<HeldKind>), CommandError> {
         let (form, stores) = match call.spec.name {
             "GEOSEARCH" => (Form::Search, false),
@@ -179,7 +179,7 @@ impl Asked {
     fn take_search(
         &mut self,
         rest: &mut Cursor,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         source: &Source,
         stores: bool,
     ) -> Result<bool, CommandError> {
@@ -303,7 +303,7 @@ impl Asked {
     /// The places, in the order that was asked for.
     fn find(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: Option<HeldKind>,
     ) -> Result<Vec<Found>, Fault> {
@@ -386,7 +386,7 @@ impl Asked {
 
 /// Adds the places of a tile that `distance` answers for, until there are `most`.
 fn find_in(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     tile: Tile,
@@ -441,7 +441,7 @@ pub fn store(call: &Call, draft: &mut Draft) -> Answer {
 }
 
 /// What such a command writes.
-pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
+pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
     let (asked, held) = Asked::parse(call, reader)?;
     let found = asked.find(reader, source(call), held)?;
     Ok(asked.stored(found))

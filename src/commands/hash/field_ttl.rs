@@ -18,8 +18,8 @@ use crate::commands::core::spec::{Flags, ReadFn, Spec, WriteFn};
 use crate::commands::core::when::When;
 use crate::commands::elements::name_of;
 use crate::commands::string::kept;
-use crate::model::read_keys::HeldKind;
-use crate::model::{Became, Draft, Fault, ReadKeys, Ttl, View, Visible};
+use crate::model::key_reader::HeldKind;
+use crate::model::{Became, Draft, Fault, KeyReader, Ttl, View, Visible};
 use crate::resp::Reply;
 
 /// Commands of later versions of Redis than 7.2.
@@ -206,7 +206,7 @@ fn each_field(
 
 /// When a field ends; none if there is no such field.
 fn end_of(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: Option<HeldKind>,
     field: &[u8],

@@ -19,8 +19,8 @@ use crate::base::kind::Kind;
 use crate::base::num::{add_decimal, parse_long_double};
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::int_reply;
-use crate::model::read_keys::HeldKind;
-use crate::model::{Draft, Element, Fault, IncrError, ReadKeys, Ttl, View};
+use crate::model::key_reader::HeldKind;
+use crate::model::{Draft, Element, Fault, IncrError, KeyReader, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 /// Every command of the family that Redis 7.2 has.
@@ -244,7 +244,7 @@ fn check_float(by: &[u8]) -> Result<(), CommandError> {
 
 /// The value of a field of what was opened.
 fn text(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: Option<HeldKind>,
     field: &[u8],

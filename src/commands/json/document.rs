@@ -9,8 +9,8 @@ use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use crate::commands::core::errors::CommandError;
-use crate::model::read_keys::{NEAR, Span};
-use crate::model::{Element, Fault, HeldKind, ReadKeys};
+use crate::model::key_reader::{NEAR, Span};
+use crate::model::{Element, Fault, HeldKind, KeyReader};
 
 pub(super) type Result<T> = std::result::Result<T, CommandError>;
 
@@ -80,7 +80,7 @@ pub(super) struct Document<'a, L> {
     held: HeldKind,
 }
 
-impl<'a, L: ReadKeys> Document<'a, L> {
+impl<'a, L: KeyReader> Document<'a, L> {
     /// None if the key is absent.
     pub fn open(reader: &'a mut L, key: &'a [u8]) -> Result<Option<Self>> {
         match reader.open(key, Kind::Json) {

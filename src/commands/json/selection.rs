@@ -8,7 +8,7 @@ use regex::Regex;
 use super::document::{Document, Node, Result};
 use super::json_value::Json;
 use super::jsonpath::{Comparison, Condition, Operand, Path, Selector};
-use crate::model::ReadKeys;
+use crate::model::KeyReader;
 
 /// A compiled pattern can take megabytes, and a document can supply any number of them.
 const CACHED_PATTERNS: usize = 16;
@@ -16,7 +16,7 @@ const CACHED_PATTERNS: usize = 16;
 /// Compiling a pattern counts like reading so many bytes.
 const PATTERN_EFFORT: usize = 64 << 10;
 
-impl<L: ReadKeys> Document<'_, L> {
+impl<L: KeyReader> Document<'_, L> {
     pub fn select(&mut self, path: Path) -> Result<Vec<Node>> {
         self.follow(&path.parse()?)
     }
@@ -56,7 +56,7 @@ struct Search<'a, 'd, L> {
     patterns: BTreeMap<String, Option<Regex>>,
 }
 
-impl<L: ReadKeys> Search<'_, '_, L> {
+impl<L: KeyReader> Search<'_, '_, L> {
     fn follow(&mut self, start: Node, selectors: &[Selector]) -> Result<Vec<Node>> {
         let mut found = vec![start];
         for selector in selectors {

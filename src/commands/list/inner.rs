@@ -14,8 +14,8 @@ use crate::commands::core::call::{Call, int, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, NO_SUCH_KEY, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, scrolled, within_signs};
 use crate::commands::string::kept;
-use crate::model::read_keys::HeldKind;
-use crate::model::{Draft, Element, Fault, ReadKeys, Ttl, View};
+use crate::model::key_reader::HeldKind;
+use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub(super) fn llen(call: &Call, view: &mut View) -> Answer {
@@ -64,7 +64,7 @@ pub(super) fn lrange(call: &Call, view: &mut View) -> Answer {
 
 /// The element at an index, from the end if that is negative.
 pub fn at_index(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     index: i64,
@@ -114,7 +114,7 @@ pub(super) fn lset(call: &Call, draft: &mut Draft) -> Answer {
 /// Looks for one element after the other that equals `wanted`, from an end on. `found` is told of each and its distance
 /// from there.
 fn seek(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     (key, held): (&[u8], HeldKind),
     from: End,
     wanted: &[u8],

@@ -13,8 +13,8 @@ use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
 use crate::commands::core::spec::Keys;
 use crate::commands::elements::positive;
 use crate::commands::string::kept;
-use crate::model::read_keys::HeldKind;
-use crate::model::{Draft, Element, Fault, ReadKeys, Ttl};
+use crate::model::key_reader::HeldKind;
+use crate::model::{Draft, Element, Fault, KeyReader, Ttl};
 use crate::resp::Reply;
 
 /// An end of a list.

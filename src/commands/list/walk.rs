@@ -5,15 +5,15 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::End;
-use crate::model::read_keys::{HeldKind, PAGE, Span};
-use crate::model::{Element, Fault, ReadKeys};
+use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::{Element, Fault, KeyReader};
 
 /// Elements of the first page: a command that looks at an end wants few of them.
 const FIRST_PAGE: usize = 8;
 
 /// Calls `each` with every element of what was opened, from an end on, until it has seen enough.
 pub fn walk(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     from: End,
@@ -23,7 +23,7 @@ pub fn walk(
 }
 
 fn walk_in_pages(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     from: End,
@@ -48,7 +48,7 @@ fn walk_in_pages(
 
 /// Up to `len` elements of what was opened, in the order from an end.
 pub fn from_end(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     end: End,
@@ -84,7 +84,7 @@ pub fn from_end(
 
 /// `len` elements of what was opened from index `first` on.
 pub fn slice(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     first: u64,

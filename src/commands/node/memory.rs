@@ -11,8 +11,8 @@ use crate::commands::core::host::Host;
 use crate::commands::core::session::Session;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::help;
-use crate::model::read_keys::PAGE;
-use crate::model::{ReadKeys, ReadText, RowKey, View};
+use crate::model::key_reader::PAGE;
+use crate::model::{KeyReader, ReadText, RowKey, View};
 use crate::resp::Reply;
 
 /// The subcommands.
@@ -207,7 +207,7 @@ mod tests {
     use crate::causality::{Cell, Clock, Dot, Moment, Payload, Value, Version};
     use crate::commands::resolve;
     use crate::commands::testing::{Bench, args};
-    use crate::model::read_keys::RowPage;
+    use crate::model::key_reader::RowPage;
     use crate::model::{Fault, RowSource};
 
     /// One key, `k`.

@@ -11,8 +11,8 @@ pub use crate::commands::core::across::Operation;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{member_of, piece};
-use crate::model::read_keys::HeldKind;
-use crate::model::{Draft, Element, Fault, ReadKeys, Ttl, View};
+use crate::model::key_reader::HeldKind;
+use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::Reply;
 
 pub(super) fn sinter(call: &Call, view: &mut View) -> Answer {
@@ -118,7 +118,7 @@ pub(super) fn sintercard(call: &Call, view: &mut View) -> Answer {
 
 /// What `operation` makes of the sets at `keys`, at most so many, in the order of rows.
 pub fn combine(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     keys: &[Bytes],
     operation: Operation,
     most: u64,
@@ -142,7 +142,7 @@ type Sets<'a> = [(&'a Bytes, Option<HeldKind>)];
 
 /// Members of the first set that all others have, or that none has.
 fn among(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     sets: &Sets,
     wanted: bool,
     most: u64,
@@ -175,7 +175,7 @@ fn among(
     Ok(found)
 }
 
-fn union(reader: &mut impl ReadKeys, sets: &Sets) -> Result<Vec<Element>, CommandError> {
+fn union(reader: &mut impl KeyReader, sets: &Sets) -> Result<Vec<Element>, CommandError> {
     let mut names = BTreeSet::new();
     let mut found = Vec::new();
     for (key, held) in sets {

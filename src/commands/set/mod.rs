@@ -19,8 +19,8 @@ use super::elements::{Draw, all, draw, drawn, member_of, name_of, positive, scan
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::call::int_reply;
-use crate::model::read_keys::{HeldKind, PAGE, Span};
-use crate::model::{Became, Draft, Element, Fault, ReadKeys, Ttl, View};
+use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::{Became, Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Reply, ReplyShape};
 
 pub use algebra::{Operation, combine, replace};
@@ -345,7 +345,7 @@ fn sscan(call: &Call, view: &mut View) -> Answer {
 
 /// Members of a set in the order of rows, behind `from`.
 fn members_from(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: HeldKind,
     from: &[u8],

@@ -13,7 +13,7 @@ use super::opened::{Opened, Way};
 use super::producers::{Producers, automatic_name};
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX, wrong_arity};
-use crate::model::read_keys::PAGE;
+use crate::model::key_reader::PAGE;
 use crate::model::{Draft, Fault};
 use crate::resp::Reply;
 

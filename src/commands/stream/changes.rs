@@ -9,7 +9,7 @@ use super::opened::{Opened, field_texts};
 use crate::base::kind::Tag;
 use crate::commands::patch::{CommandSink, Patch};
 use crate::model::dirty::FormerRows;
-use crate::model::{Element, Fault, ReadKeys, RowKey, View, Visible};
+use crate::model::{Element, Fault, KeyReader, RowKey, View, Visible};
 
 struct Patcher<'a, 'v> {
     view: &'a mut View<'v>,

@@ -15,8 +15,8 @@ use crate::base::codec::{Decoded, Reader, put_bytes, put_varint};
 use crate::base::id::ActorId;
 use crate::base::kind::{Kind, Tag};
 use crate::base::stream_settings::IdempotencyWindow;
-use crate::model::read_keys::{HeldKind, PAGE, Span};
-use crate::model::{Draft, Element, Fault, ReadKeys, View, Visible};
+use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::{Draft, Element, Fault, KeyReader, View, Visible};
 use crate::resp::Reply;
 
 /// A stream that is there.
@@ -50,7 +50,7 @@ impl<'k> Opened<'k> {
     ///
     /// # Errors
     /// [`Fault::WrongKind`] when the key holds something else.
-    pub fn read(reader: &mut impl ReadKeys, key: &'k [u8]) -> Result<Option<Self>, Fault> {
+    pub fn read(reader: &mut impl KeyReader, key: &'k [u8]) -> Result<Option<Self>, Fault> {
         let Some(held) = reader.open(key, Kind::Stream)? else {
             return Ok(None);
         };
@@ -119,7 +119,7 @@ impl<'k> Opened<'k> {
         draft.put_beside(self.key, Tag::STREAM_SIDE, &[WINDOW_ROW], data.into())
     }
 
-    fn logs(&self, reader: &mut impl ReadKeys) -> Result<SmallVec<[Log; 1]>, Fault> {
+    fn logs(&self, reader: &mut impl KeyReader) -> Result<SmallVec<[Log; 1]>, Fault> {
         let sides = self.sides(reader, LOG, Log::read)?;
         Ok(sides.into_iter().map(|(_, log)| log).collect())
     }
@@ -167,7 +167,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Notes the first entry, of which none lies before `from`.
-    pub fn find_first(&mut self, reader: &mut impl ReadKeys, from: Id) -> Result<(), Fault> {
+    pub fn find_first(&mut self, reader: &mut impl KeyReader, from: Id) -> Result<(), Fault> {
         let mut first = Id::MIN;
         if self.len > 0 {
             self.walk(reader, (from, Id::MAX), Way::Up, 1, |id, _| {
@@ -180,12 +180,12 @@ impl<'k> Opened<'k> {
     }
 
     /// An entry, if it is there.
-    pub fn entry(&self, reader: &mut impl ReadKeys, id: Id) -> Result<Option<Element>, Fault> {
+    pub fn entry(&self, reader: &mut impl KeyReader, id: Id) -> Result<Option<Element>, Fault> {
         reader.element(self.key, self.held, &id.name())
     }
 
     /// The last entry that is there.
-    pub fn last(&self, reader: &mut impl ReadKeys) -> Result<Option<Id>, Fault> {
+    pub fn last(&self, reader: &mut impl KeyReader) -> Result<Option<Id>, Fault> {
         let mut last = None;
         self.walk(reader, (Id::MIN, Id::MAX), Way::Down, 1, |id, _| {
             last = Some(id);
@@ -197,7 +197,7 @@ impl<'k> Opened<'k> {
     /// Calls `each` with the entries of a range, both ends included, until it breaks; `expected` is how many it may want.
     pub fn walk(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         (from, until): (Id, Id),
         way: Way,
         expected: u64,
@@ -252,7 +252,7 @@ impl<'k> Opened<'k> {
     /// A group, if it is there.
     pub fn group(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         name: &[u8],
     ) -> Result<Option<ConsumerGroup>, Fault> {
         let sides = self.sides(reader, &group_row(name), ConsumerGroup::read)?;
@@ -274,7 +274,7 @@ impl<'k> Opened<'k> {
     }
 
     /// Every group by name.
-    pub fn groups(&self, reader: &mut impl ReadKeys) -> Result<Vec<ConsumerGroup>, Fault> {
+    pub fn groups(&self, reader: &mut impl KeyReader) -> Result<Vec<ConsumerGroup>, Fault> {
         let groups = self.groups_by_side(reader)?.into_iter();
         Ok(groups
             .map(|(name, sides)| ConsumerGroup {
@@ -286,7 +286,7 @@ impl<'k> Opened<'k> {
 
     fn groups_by_side(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
     ) -> Result<Vec<(Bytes, Sides<ConsumerGroup>)>, Fault> {
         let now = reader.now();
         let mut groups = Vec::new();
@@ -325,7 +325,7 @@ impl<'k> Opened<'k> {
     /// A consumer of a group, if it is there.
     pub fn consumer(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
         name: &[u8],
     ) -> Result<Option<Consumer>, Fault> {
@@ -378,7 +378,7 @@ impl<'k> Opened<'k> {
     /// A group's consumers by name.
     pub fn consumers(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
     ) -> Result<Vec<(Bytes, Consumer)>, Fault> {
         let now = reader.now();
@@ -402,7 +402,7 @@ impl<'k> Opened<'k> {
     /// A pending entry, if it is one.
     pub fn pending(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
         id: Id,
     ) -> Result<Option<PendingEntry>, Fault> {
@@ -444,7 +444,7 @@ impl<'k> Opened<'k> {
     /// The first pending entry of a group; the last id there is if there is none.
     pub fn first_pending(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
     ) -> Result<Id, Fault> {
         let page = PendingPages::new(group, None, Id::MIN, 1).next(reader, self)?;
@@ -456,7 +456,7 @@ impl<'k> Opened<'k> {
     /// The first and the last pending entry of a group; none if there is none.
     pub fn pending_ends(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
     ) -> Result<Option<(Id, Id)>, Fault> {
         let first = self.first_pending(reader, group)?;
@@ -499,7 +499,7 @@ impl<'k> Opened<'k> {
     /// Calls `each` with what a consumer has, from `from` on, until it breaks.
     fn owned(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
         consumer: &[u8],
         from: Id,
@@ -534,7 +534,7 @@ impl<'k> Opened<'k> {
     /// How many entries a consumer has.
     pub fn count_owned(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
         consumer: &[u8],
     ) -> Result<u64, Fault> {
@@ -549,7 +549,7 @@ impl<'k> Opened<'k> {
     /// How many pending entries of a group have no consumer.
     pub fn count_released(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
     ) -> Result<u64, Fault> {
         let (mut count, rows) = (0u64, owned_rows(&group.name, b""));
@@ -572,7 +572,7 @@ impl<'k> Opened<'k> {
     /// How many entries are pending in a group.
     pub fn count_pending(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         group: &ConsumerGroup,
     ) -> Result<u64, Fault> {
         let mut count = 0;
@@ -593,7 +593,7 @@ impl<'k> Opened<'k> {
     /// where to begin among those that end with an id.
     pub(super) fn beside(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         tag: Tag,
         begin: &[u8],
         from: Id,
@@ -620,7 +620,7 @@ impl<'k> Opened<'k> {
 
     pub(super) fn sides<T>(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         name: &[u8],
         read: impl Fn(&mut Reader) -> Decoded<T>,
     ) -> Result<Sides<T>, Fault> {
@@ -657,7 +657,7 @@ impl<'a> PendingPages<'a> {
     /// The next page; none at the end.
     pub fn next(
         &mut self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         stream: &Opened,
     ) -> Result<Option<Vec<(Id, PendingEntry)>>, Fault> {
         let Some(from) = self.next else {

@@ -25,7 +25,7 @@ use crate::base::kind::Tag;
 use crate::base::stream_settings::IdempotencyWindow;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, NO_SUCH_KEY, SYNTAX};
-use crate::model::{Draft, Element, Fault, ReadKeys, Span};
+use crate::model::{Draft, Element, Fault, KeyReader, Span};
 use crate::resp::Reply;
 
 /// How many queues each new producer sweeps. More than one, so that abandoned queues go faster than they come.
@@ -47,7 +47,7 @@ pub(super) struct Totals {
 }
 
 impl<'s> Producers<'s> {
-    pub fn of(reader: &mut impl ReadKeys, stream: &'s Opened<'s>) -> Result<Self, Fault> {
+    pub fn of(reader: &mut impl KeyReader, stream: &'s Opened<'s>) -> Result<Self, Fault> {
         Ok(Producers {
             stream,
             window: read_row(reader, stream, &[WINDOW_ROW], window_of)?.unwrap_or_default(),
@@ -58,7 +58,7 @@ impl<'s> Producers<'s> {
     /// The entry that a producer has added under this name, if it is within the window.
     pub fn find(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         producer: &[u8],
         name: &[u8],
     ) -> Result<Option<Id>, Fault> {
@@ -106,7 +106,7 @@ impl<'s> Producers<'s> {
     }
 
     /// How many producers have messages within the window, and how many such messages there are.
-    pub fn count(&self, reader: &mut impl ReadKeys) -> Result<(u64, u64), Fault> {
+    pub fn count(&self, reader: &mut impl KeyReader) -> Result<(u64, u64), Fault> {
         let (mut producers, mut messages, now) = (BTreeSet::new(), 0, reader.now());
         self.stream.beside(
             reader,
@@ -240,7 +240,7 @@ fn message_row(producer: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 fn read_row<T>(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     stream: &Opened,
     name: &[u8],
     decode: fn(&Element, u64) -> Result<T, Fault>,

@@ -11,8 +11,8 @@ use crate::causality::score::add;
 use crate::commands::core::call::{Call, Cursor};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::set::Operation;
-use crate::model::read_keys::{HeldKind, PAGE, Span};
-use crate::model::{Draft, Element, Fault, ReadKeys, View, name};
+use crate::model::key_reader::{HeldKind, PAGE, Span};
+use crate::model::{Draft, Element, Fault, KeyReader, View, name};
 use crate::resp::Reply;
 
 /// What becomes of the scores of a member that several have.
@@ -71,7 +71,7 @@ impl Input<'_> {
     }
 
     /// A member's score with the weight, if it is there.
-    fn weighted(&self, reader: &mut impl ReadKeys, name: &[u8]) -> Result<Option<f64>, Fault> {
+    fn weighted(&self, reader: &mut impl KeyReader, name: &[u8]) -> Result<Option<f64>, Fault> {
         let (Some(held), now) = (self.held, reader.now()) else {
             return Ok(None);
         };
@@ -83,7 +83,7 @@ impl Input<'_> {
     /// Calls `each` with all members and their scores, not weighted.
     fn each(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         mut each: impl FnMut(&Element, f64),
     ) -> Result<(), Fault> {
         let (Some(held), now) = (self.held, reader.now()) else {
@@ -122,7 +122,7 @@ impl<'a> Asked<'a> {
         at: usize,
         operation: Operation,
         answers: Answers,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
     ) -> Result<Asked<'a>, CommandError> {
         let count = call.int(at)?;
         let Some(count) = usize::try_from(count).ok().filter(|count| *count > 0) else {
@@ -183,7 +183,7 @@ impl<'a> Asked<'a> {
 
     fn combine(
         mut self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         operation: Operation,
     ) -> Result<Vec<Scored>, CommandError> {
         if operation != Operation::Diff {
@@ -199,7 +199,7 @@ impl<'a> Asked<'a> {
         Ok(found)
     }
 
-    fn union(&self, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, Fault> {
+    fn union(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
         let mut scores: HashMap<Bytes, f64> = HashMap::new();
         for input in &self.inputs {
             input.each(reader, |element, score| {
@@ -219,7 +219,7 @@ impl<'a> Asked<'a> {
             .collect())
     }
 
-    fn inter(&self, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, Fault> {
+    fn inter(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
         let Some((first, others)) = self.inputs.split_first() else {
             return Ok(Vec::new());
         };
@@ -253,7 +253,7 @@ impl<'a> Asked<'a> {
         Ok(found)
     }
 
-    fn diff(&self, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, Fault> {
+    fn diff(&self, reader: &mut impl KeyReader) -> Result<Vec<Scored>, Fault> {
         let Some((first, others)) = self.inputs.split_first() else {
             return Ok(Vec::new());
         };
@@ -297,7 +297,7 @@ fn aggregate(rest: &mut Cursor) -> Result<Aggregate, CommandError> {
 }
 
 /// What a key holds, if it is a set of either kind.
-fn open(reader: &mut impl ReadKeys, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
+fn open(reader: &mut impl KeyReader, key: &[u8]) -> Result<Option<HeldKind>, Fault> {
     let holds = reader.holds(key)?;
     match holds.kind() {
         None => Ok(None),
@@ -332,7 +332,7 @@ pub fn zintercard(call: &Call, view: &mut View) -> Answer {
 }
 
 /// What ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE write.
-pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
+pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
     let operation = match call.spec.name {
         "ZUNIONSTORE" => Operation::Union,
         "ZINTERSTORE" => Operation::Inter,

@@ -7,14 +7,14 @@ use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::{Answer, CommandError};
 pub use crate::commands::elements::scored::{Scored, place_at, score_of};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::read_keys::{HeldKind, NEAR, PAGE, Span};
+use crate::model::key_reader::{HeldKind, NEAR, PAGE, Span};
 use crate::model::score::to_value;
-use crate::model::{Draft, Element, Fault, ReadKeys, Ttl, View};
+use crate::model::{Draft, Element, Fault, KeyReader, Ttl, View};
 use crate::resp::{Long, Reply, ReplyShape};
 
 /// The score of a member of what was opened.
 pub fn score(
-    reader: &mut impl ReadKeys,
+    reader: &mut impl KeyReader,
     key: &[u8],
     held: Option<HeldKind>,
     member: &[u8],
@@ -59,7 +59,7 @@ impl RankWindow {
     /// The members, in the order that was asked for.
     pub fn read(
         mut self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
     ) -> Result<Vec<Scored>, Fault> {
@@ -161,7 +161,7 @@ impl RankWindow {
     /// Goes to the first that is wanted by its rank, if there are many before it; says whether there is any.
     fn jump(
         &mut self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
     ) -> Result<bool, Fault> {

@@ -22,7 +22,7 @@ use super::elements::{name_of, scan};
 use crate::base::kind::{Kind, Tag};
 use crate::base::num::{format_17, format_f64};
 use crate::commands::core::call::int_reply;
-use crate::model::{Became, Draft, Element, Fault, ReadKeys, View};
+use crate::model::{Became, Draft, Element, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 pub use add::{Conditions, add};
@@ -30,7 +30,7 @@ pub use members::{RankWindow, Scored, place_at, replace, score, score_of};
 pub use table::TABLE;
 
 /// The members that a `STORE` command writes, computed from copies of its sources.
-pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
+pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
     match call.spec.name {
         "ZRANGESTORE" => range::to_store(call, reader),
         _ => algebra::to_store(call, reader),

@@ -7,7 +7,7 @@ use crate::base::kind::Kind;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{Draw, draw, drawn, name_of, positive};
-use crate::model::{Draft, Fault, ReadKeys, View};
+use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 pub fn zpopmin(call: &Call, draft: &mut Draft) -> Answer {

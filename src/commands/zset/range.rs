@@ -8,9 +8,9 @@ use crate::base::num::parse_loose_f64;
 use crate::commands::core::call::{Call, int};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
 use crate::commands::elements::{READ_AT_ONCE, name_of};
-use crate::model::read_keys::{HeldKind, Span};
+use crate::model::key_reader::{HeldKind, Span};
 use crate::model::score::place_of;
-use crate::model::{Draft, Fault, ReadKeys, View};
+use crate::model::{Draft, Fault, KeyReader, View};
 use crate::resp::Reply;
 
 /// By what members are asked for.
@@ -116,7 +116,7 @@ impl Range {
     /// The members, those that `limit` (offset and count, negative for all) leaves of them.
     pub fn read(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
         back: bool,
@@ -136,7 +136,7 @@ impl Range {
     /// The members as a window; none if they do not stand in the order in which they are asked for.
     fn window(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
         back: bool,
@@ -167,7 +167,7 @@ impl Range {
     /// How many members there are.
     pub fn count(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
     ) -> Result<u64, Fault> {
@@ -185,7 +185,7 @@ impl Range {
     /// scores, which are not in lexical order.
     fn places(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
     ) -> Result<Option<(Bytes, Bytes)>, Fault> {
@@ -212,7 +212,7 @@ impl Range {
     /// starting bound, and stop at the first outside the range.
     fn listed(
         &self,
-        reader: &mut impl ReadKeys,
+        reader: &mut impl KeyReader,
         key: &[u8],
         held: HeldKind,
         back: bool,
@@ -328,7 +328,7 @@ impl Asked {
         })
     }
 
-    fn read(&self, reader: &mut impl ReadKeys, key: &[u8]) -> Result<Vec<Scored>, CommandError> {
+    fn read(&self, reader: &mut impl KeyReader, key: &[u8]) -> Result<Vec<Scored>, CommandError> {
         let Some(held) = reader.open(key, Kind::Zset)? else {
             return Ok(Vec::new());
         };
@@ -379,7 +379,7 @@ fn show(call: &Call, view: &mut View, own: Option<(By, bool)>) -> Answer {
 }
 
 /// What ZRANGESTORE writes.
-pub fn to_store(call: &Call, reader: &mut impl ReadKeys) -> Result<Vec<Scored>, CommandError> {
+pub fn to_store(call: &Call, reader: &mut impl KeyReader) -> Result<Vec<Scored>, CommandError> {
     Asked::parse(call, 2, None, true)?.read(reader, call.arg(2))
 }
 

@@ -17,7 +17,7 @@
 use super::*;
 use crate::base::kind::Tag;
 use crate::causality::{KeySummary, KindSummary};
-use crate::model::read_keys::{Element, HeldKind, KeyContents, PAGE, ReadKeys};
+use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 
 /// Of collections of so many rows it is told at once what others have counted in them, and what is removed of that. Of larger
 /// ones the replica keeps it to itself until it is known what others did at the same time: see `replica::seen`.

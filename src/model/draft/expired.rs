@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Draft;
 use crate::base::id::Region;
-use crate::model::read_keys::{has_ended, has_expired_part};
+use crate::model::key_reader::{has_ended, has_expired_part};
 use crate::model::{Fault, RowKey};
 
 impl Draft<'_> {

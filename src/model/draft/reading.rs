@@ -9,7 +9,7 @@ use crate::causality::Clock;
 use crate::causality::text::Paged;
 use crate::model::TextSizes;
 use crate::model::compact::CompactLimits;
-use crate::model::read_keys::{HeadFacts, RowPage};
+use crate::model::key_reader::{HeadFacts, RowPage};
 use crate::model::view::{CellScroll, View};
 
 impl Draft<'_> {
@@ -67,7 +67,7 @@ impl Draft<'_> {
     }
 }
 
-impl ReadKeys for Draft<'_> {
+impl KeyReader for Draft<'_> {
     fn now(&self) -> u64 {
         Draft::now(self)
     }
@@ -159,19 +159,19 @@ impl RowSource for Draft<'_> {
     }
 
     fn range(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        ReadKeys::rows(self, from, to, limit)
+        KeyReader::rows(self, from, to, limit)
     }
 
     fn range_back(&mut self, from: &Bytes, to: &Bytes, limit: usize) -> Result<RowPage, Fault> {
-        ReadKeys::rows_back(self, from, to, limit)
+        KeyReader::rows_back(self, from, to, limit)
     }
 
     fn rank(&mut self, row: &Bytes) -> Result<u64, Fault> {
-        ReadKeys::rank_of_row(self, row)
+        KeyReader::rank_of_row(self, row)
     }
 
     fn at_rank(&mut self, kin: &Bytes, rank: u64) -> Result<Option<Bytes>, Fault> {
-        ReadKeys::row_at_rank(self, kin, rank)
+        KeyReader::row_at_rank(self, kin, rank)
     }
 
     fn read_pages(&mut self, paged: &Paged, range: Range<usize>) -> Result<Bytes, Fault> {

@@ -18,7 +18,7 @@ use crate::base::stream_settings::StreamSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, KeySummary, Text};
 use crate::model::compact::CompactLimits;
-use crate::model::read_keys::RowPage;
+use crate::model::key_reader::RowPage;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{Fault, ReadText, RowKey, RowSource, TextSizes, TouchedRow, rank, summarize};
 use crate::replica::long_work::{LongWork, ROW_BYTES};

@@ -11,7 +11,7 @@ use crate::causality::Text;
 use crate::causality::expiry::Deadline;
 use crate::causality::text::lay_over;
 use crate::model::text::load_open;
-use crate::model::{Delta, Draft, Fault, ReadKeys, ReadText, RowKey, TextSizes, Ttl};
+use crate::model::{Delta, Draft, Fault, KeyReader, ReadText, RowKey, TextSizes, Ttl};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
 use crate::storage::{MemoryStore, Space, Store};

@@ -9,7 +9,7 @@ use super::RowReader;
 use crate::base::id::Region;
 use crate::base::kind::Kind;
 use crate::causality::{Cell, Clock};
-use crate::model::read_keys::kind_of_head;
+use crate::model::key_reader::kind_of_head;
 use crate::model::{Fault, RowKey};
 use crate::replica::cache::row_cache::{decode, without_hidden};
 use crate::replica::read::row_bounds;

@@ -15,7 +15,7 @@ use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Cell;
 use crate::causality::expiry::of_whole;
-use crate::model::read_keys::{kind_of_head, written_ms};
+use crate::model::key_reader::{kind_of_head, written_ms};
 use crate::model::{RowKey, Visible};
 use crate::replica::Replica;
 use crate::replica::cache::usage_table::{INITIAL_COUNT, decay_in};

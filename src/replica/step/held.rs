@@ -16,7 +16,7 @@ use crate::causality::{Cell, Clock, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;
-use crate::model::read_keys::{PAGE, RowPage, kind_of_head};
+use crate::model::key_reader::{PAGE, RowPage, kind_of_head};
 use crate::model::row::after;
 use crate::model::view::{CellScroll, KeyUsage};
 use crate::model::{DraftContext, Fault, RowKey, RowSource, TextSizes};

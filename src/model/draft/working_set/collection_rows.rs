@@ -5,7 +5,7 @@ use crate::base::kind::{RowRole, Tag};
 use crate::base::limits::MAX_ROW_KEY_BYTES;
 use crate::causality::{Clock, KindSummary};
 use crate::model::draft::collections::part_of;
-use crate::model::read_keys::{ExportedElement, HeadFacts, PAGE};
+use crate::model::key_reader::{ExportedElement, HeadFacts, PAGE};
 use crate::model::summarize::move_row;
 
 /// Collections of so many rows are ended row by row: that leaves nothing to be remembered or swept up later.

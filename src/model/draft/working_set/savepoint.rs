@@ -9,8 +9,8 @@ use bytes::Bytes;
 use super::{Collections, RowEditor, WorkingSet};
 use crate::base::kind::{Kind, Tag};
 use crate::causality::Cell;
+use crate::model::key_reader::has_ended;
 use crate::model::name::member_of;
-use crate::model::read_keys::has_ended;
 use crate::model::row::RowKey;
 use crate::model::visible::Visible;
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::RegionRows;
 use crate::base::scratch::carve;
 use crate::causality::Cell;
-use crate::model::read_keys::RowPage;
+use crate::model::key_reader::RowPage;
 use crate::model::row::after;
 use crate::model::view::CellScroll;
 use crate::model::{Fault, RowKey};

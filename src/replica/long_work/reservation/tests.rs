@@ -11,7 +11,7 @@ use crate::base::kind::Kind;
 use crate::base::rng::Rng;
 use crate::causality::Dot;
 use crate::causality::expiry::Deadline;
-use crate::model::{Delta, Draft, ReadKeys, RowKey, Span, TextSizes, Ttl, View};
+use crate::model::{Delta, Draft, KeyReader, RowKey, Span, TextSizes, Ttl, View};
 use crate::replica::tests::{REGION, options};
 use crate::replica::{Options, Replica};
 use crate::ring::Token;
