@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::compact::CompactLimits;
 use super::draft::DraftContext;
 use super::image::Image;
-use super::look::{Look, PAGE, RowPage, has_expired_part};
+use super::key_reader::{KeyReader, PAGE, RowPage, has_expired_part};
 use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, TextSizes};

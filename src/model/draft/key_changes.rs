@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{FEW, Row};
 use crate::base::kind::{RowRole, Tag};
 use crate::causality::Cell;
-use crate::model::look::{PAGE, RowPage};
+use crate::model::key_reader::{PAGE, RowPage};
 use crate::model::rank::{Moves, has_place};
 use crate::model::row::{RowKey, after};
 use crate::model::summarize::index_of;
