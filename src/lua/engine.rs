@@ -16,9 +16,9 @@ use super::values::{arguments, from_reply, most_taken, number, strings, to_reply
 use super::{
     Called, OUTGROWN, Overseer, Program, Raised, ScriptHost, ScriptInput, bits, msgpack, structs,
 };
-use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::sha1::sha1_hex;
 use crate::base::version;
+use crate::memory::{Growth, HEADROOM};
 use crate::resp::{Protocol, Reply};
 
 /// Bytes that an interpreter may take: more is "not enough memory" to its script.

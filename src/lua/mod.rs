@@ -24,7 +24,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 pub use self::engine::{check, load, run};
 pub use self::program::{Permissions, Program};
-use crate::base::headroom::HEADROOM;
+use crate::memory::HEADROOM;
 use crate::resp::{Arguments, Reply};
 
 /// Longest text that a library makes: as long as a string may be.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
 
-use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::base::num::{format_f64, parse_f64};
+use crate::memory::{HEADROOM, NoHeadroom};
 use crate::resp::reply::MAX_DEPTH;
 use crate::resp::{Arguments, Protocol, Reply};
 

@@ -1,4 +1,4 @@
-//! Looking at what a key holds, whether rows are only read or are being changed: [`Look`] is what a [`View`] and a
+//! Looking at what a key holds, whether rows are only read or are being changed: [`KeyReader`] is what a [`View`] and a
 //! [`Draft`](super::Draft) have in common. Single elements, several, pages in order, counts; never a whole collection.
 
 use std::sync::Arc;
@@ -369,7 +369,7 @@ pub trait KeyReader: ReadText {
         self.beside(key, held, held.kind.tag(), name)
     }
 
-    /// Like [`Look::element`], for a row of the collection with another tag.
+    /// Like [`KeyReader::element`], for a row of the collection with another tag.
     fn beside(
         &mut self,
         key: &[u8],
@@ -396,7 +396,7 @@ pub trait KeyReader: ReadText {
         self.page_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// Like [`Look::page_back`], for the collection's rows with the given tag.
+    /// Like [`KeyReader::page_back`], for the collection's rows with the given tag.
     fn page_of(
         &mut self,
         key: &[u8],
@@ -425,7 +425,7 @@ pub trait KeyReader: ReadText {
         self.page_back_of(key, held, held.kind.tag(), span, limit)
     }
 
-    /// Like [`Look::page_back`], for the collection's rows with the given tag.
+    /// Like [`KeyReader::page_back`], for the collection's rows with the given tag.
     fn page_back_of(
         &mut self,
         key: &[u8],

@@ -7,9 +7,9 @@ use bytes::Bytes;
 
 use super::row::RowKey;
 use super::view::{Fault, RowSource};
-use crate::base::budget::{Budget, COUNTED_FROM};
 use crate::causality::text::{Edited, LargeText, TextError, TextSource, lay_over};
 use crate::causality::{Cell, Text};
+use crate::memory::{Budget, COUNTED_FROM};
 
 /// The sizes from which on values and messages are handled in parts, in bytes or rows. None of them is part of a format, so nodes
 /// need not agree on them, and the simulator makes them tiny.

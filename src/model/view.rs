@@ -13,8 +13,6 @@ use super::rank;
 use super::row::RowKey;
 use super::text::{ReadText, TextSizes};
 use super::visible::Visible;
-use crate::base::budget::{Budget, NO_MEMORY};
-use crate::base::headroom::NoHeadroom;
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::base::stream_settings::StreamSettings;
@@ -23,6 +21,7 @@ use crate::causality::expiry::Deadline;
 use crate::causality::text::Paged;
 use crate::causality::text::TextError;
 use crate::causality::{Cell, Clock, Moment, Text};
+use crate::memory::{Budget, NO_MEMORY, NoHeadroom};
 
 /// Why rows could not be read or changed, through no fault of the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -129,7 +129,12 @@ impl CatchUp {
             .replica()
             .partitions()
             .iter()
-            .for_each(|partition| self.core.coordinator.terms.set_caught_up(partition, false));
+            .for_each(|partition| {
+                self.core
+                    .coordinator
+                    .terms()
+                    .set_caught_up(partition, false)
+            });
         let taken = self.take_actor(true).await;
         self.members.refresh(false);
         taken
@@ -163,7 +168,7 @@ impl CatchUp {
         }
         self.core
             .coordinator
-            .terms
+            .terms()
             .resolve_doubts(&self.coordinated())
             .await;
         let (behind, coordinated) = self.partitions_to_catch_up();
@@ -176,7 +181,7 @@ impl CatchUp {
             // a sync.
             return self.be_someone(recollection).await;
         }
-        let holds = self.core.coordinator.terms.claim(&coordinated).await;
+        let holds = self.core.coordinator.terms().claim(&coordinated).await;
         self.pull_all(&coordinated, &holds, Work::CatchUp, recollection)
             .await;
         let left: BTreeSet<Partition> = if trusts_itself {
@@ -243,7 +248,7 @@ impl CatchUp {
                 let pulled = self
                     .core
                     .coordinator
-                    .syncs
+                    .syncs()
                     .sync_with(peer, &partitions, work)
                     .await;
                 if let Some(error) = &pulled.ended {
@@ -271,7 +276,7 @@ impl CatchUp {
 
     /// Whether a partition must be pulled even from peers that were heard before.
     fn needs_others(&self, partition: Partition, holds: &BTreeMap<Partition, GrantedTerm>) -> bool {
-        holds.contains_key(&partition) || !self.core.coordinator.terms.is_caught_up(partition)
+        holds.contains_key(&partition) || !self.core.coordinator.terms().is_caught_up(partition)
     }
 
     fn finish_catch_up(
@@ -280,10 +285,13 @@ impl CatchUp {
         holds: &BTreeMap<Partition, GrantedTerm>,
     ) {
         for (partition, others) in responders {
-            if self.core.coordinator.terms.is_enough(*partition, others)
+            if self.core.coordinator.terms().is_enough(*partition, others)
                 || self.are_all_that_is_left(*partition, others)
             {
-                self.core.coordinator.terms.set_caught_up(*partition, true);
+                self.core
+                    .coordinator
+                    .terms()
+                    .set_caught_up(*partition, true);
             }
             let Some(granted_term) = holds.get(partition) else {
                 continue;
@@ -293,7 +301,7 @@ impl CatchUp {
                 .copied()
                 .filter(|peer| granted_term.granted.contains(peer))
                 .collect();
-            let terms = &self.core.coordinator.terms;
+            let terms = self.core.coordinator.terms();
             if terms.is_enough(*partition, &granted) {
                 terms.set_authoritative(*partition, granted_term);
             }
@@ -331,10 +339,10 @@ impl CatchUp {
             return;
         }
         let (coordinator, peers) = (&self.core.coordinator, self.core.others_live(self.core.me));
-        if !coordinator.terms.recollect(&peers, &self.held()).await {
+        if !coordinator.terms().recollect(&peers, &self.held()).await {
             return;
         }
-        coordinator.note_inherited(|_| true);
+        coordinator.writer().note_inherited(|_| true);
         let replica = self.core.replica().clone();
         match blocking(&*self.core.env, move || replica.identity().recovered()).await {
             Some(Ok(())) => tracing::info!(
@@ -408,7 +416,7 @@ impl CatchUp {
                         .filter(is_there)
                         .all(|id| responders(id).is_some()))
         };
-        let kinds = |partition| self.core.coordinator.terms.kinds(&view, partition);
+        let kinds = |partition| self.core.coordinator.terms().kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).all(|kind| {
             let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
             owner_sets
@@ -430,7 +438,7 @@ impl CatchUp {
                 .count();
             votes < need && owners.iter().any(|id| !view.nodes.contains_key(id))
         };
-        let kinds = |partition| self.core.coordinator.terms.kinds(&view, partition);
+        let kinds = |partition| self.core.coordinator.terms().kinds(&view, partition);
         self.held().into_iter().flat_map(kinds).any(|kind| {
             let owner_sets = [view.ring.owners_of(kind.0), view.pending_owners(kind.0)];
             owner_sets
@@ -450,7 +458,7 @@ impl CatchUp {
             let pulled = self
                 .core
                 .coordinator
-                .syncs
+                .syncs()
                 .sync_with(peer, &mine, Work::Repair)
                 .await;
             if let Some(error) = pulled.ended {
@@ -502,7 +510,7 @@ impl CatchUp {
     fn become_ready(self: &Arc<Self>) {
         let is_whole = self.trusts_itself()
             && self.partitions_to_catch_up().0.is_empty()
-            && !self.core.coordinator.given_leases.may_have_forgotten();
+            && !self.core.coordinator.given_leases().may_have_forgotten();
         if is_whole && !self.core.set_ready(true) {
             tracing::info!("This node holds what it should and coordinates its partitions");
             // Tell the previous coordinator before claiming terms: two nodes that both act as
@@ -519,11 +527,11 @@ impl CatchUp {
         let behind = self
             .owned()
             .into_iter()
-            .filter(|at| !self.core.coordinator.terms.is_caught_up(*at));
+            .filter(|at| !self.core.coordinator.terms().is_caught_up(*at));
         let unclaimed = self
             .coordinated()
             .into_iter()
-            .filter(|at| !self.core.coordinator.terms.is_authoritative(*at));
+            .filter(|at| !self.core.coordinator.terms().is_authoritative(*at));
         (behind.collect(), unclaimed.collect())
     }
 
@@ -583,7 +591,12 @@ impl CatchUp {
             .replica()
             .partitions()
             .iter()
-            .for_each(|partition| self.core.coordinator.terms.set_caught_up(partition, false));
+            .for_each(|partition| {
+                self.core
+                    .coordinator
+                    .terms()
+                    .set_caught_up(partition, false)
+            });
         self.core.catch_up_due.notify_one();
     }
 }

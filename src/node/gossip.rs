@@ -68,7 +68,7 @@ impl Gossip {
 
     /// Pings out of turn, when reads need their leases renewed.
     pub(super) async fn lease_loop(self: Arc<Self>) {
-        let leases = &self.core.coordinator.leases;
+        let leases = self.core.coordinator.leases();
         while !self.core.is_stopping() {
             let urged = timeout(self.core.options.failure_timeout, leases.until_urged());
             if urged.await.is_ok() {
@@ -79,7 +79,14 @@ impl Gossip {
 
     fn ping_lessors(self: &Arc<Self>) {
         for peer in self.core.others_live(self.core.me) {
-            if !self.core.coordinator.leases.request(peer).terms.is_empty() {
+            if !self
+                .core
+                .coordinator
+                .leases()
+                .request(peer)
+                .terms
+                .is_empty()
+            {
                 self.core.env.spawn(Box::pin(self.clone().ping(peer)));
             }
         }
@@ -99,7 +106,7 @@ impl Gossip {
 
     /// Asks a member how it is, and for read leases.
     pub async fn ping(self: Arc<Self>, peer: NodeId) {
-        let leases = self.core.coordinator.leases.request(peer);
+        let leases = self.core.coordinator.leases().request(peer);
         let digest = self.members.digest();
         let outlook = Some(self.outlook());
         let request = Request::Cluster(ClusterRequest::Ping {
@@ -123,7 +130,7 @@ impl Gossip {
                 outlook,
                 leased,
             })) => {
-                leased.inspect(|leased| self.core.coordinator.leases.take(&leases, leased));
+                leased.inspect(|leased| self.core.coordinator.leases().take(&leases, leased));
                 self.liveness
                     .detector()
                     .answered(peer, self.liveness.now(), health);
@@ -159,7 +166,7 @@ impl Gossip {
         let Outlook { uptime_ms, misses } = outlook;
         self.core
             .coordinator
-            .uptimes
+            .uptimes()
             .note(peer, uptime_ms, self.core.env.uptime_ms());
         // A peer cannot report members as missing that it has not heard of.
         let misses = (theirs.members == self.members.digest().members).then_some(misses);
@@ -242,7 +249,7 @@ impl Gossip {
 
     /// A link to `peer` was made: it is there. How it is, it says when it answers.
     pub fn met(&self, peer: NodeId) {
-        self.core.coordinator.uptimes.doubt(peer);
+        self.core.coordinator.uptimes().doubt(peer);
         self.liveness
             .detector()
             .note_response(peer, self.liveness.now());

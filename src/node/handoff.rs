@@ -213,7 +213,7 @@ impl Handoff {
             exact: false,
         });
         to.into_iter()
-            .map(|peer| self.core.coordinator.transfers.call(peer, &request))
+            .map(|peer| self.core.coordinator.transfers().call(peer, &request))
             .collect()
     }
 
@@ -287,6 +287,7 @@ impl Handoff {
         let mut held = self
             .core
             .replica()
+            .reclaimer()
             .regions_outside(|region| self.keeps(region));
         held.retain(|region| {
             all_live(*region) || !self.core.replica().hints().any_in(region.partition)
@@ -307,7 +308,7 @@ impl Handoff {
     /// the first was asked. Owners that have pulled it as it is now are not asked again.
     async fn give_back(self: &Arc<Self>, region: Region, given: &mut Given) -> bool {
         let committer = self.core.replica().committer();
-        let digest = self.core.replica().digest(region);
+        let digest = self.core.replica().reclaimer().digest(region);
         if given.digest != digest {
             *given = Given {
                 digest,
@@ -335,6 +336,7 @@ impl Handoff {
         let forget = move || {
             this.core
                 .replica()
+                .reclaimer()
                 .forget_region(region, digest, || this.keeps(region))
         };
         let forgotten = blocking(&*self.core.env, forget).await;
@@ -415,7 +417,7 @@ impl Handoff {
         match self
             .core
             .coordinator
-            .syncs
+            .syncs()
             .sync_region(from, region, Work::Repair)
             .await
         {

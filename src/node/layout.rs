@@ -246,13 +246,13 @@ impl LayoutChanges {
     /// Whether a client's command may be waiting for large work. Only members hear of its progress, so this node stays one.
     fn may_await_large_work(&self) -> bool {
         let coordinator = &self.core.coordinator;
-        coordinator.load.now().0 > 0 && coordinator.progress.later(None).is_some()
+        coordinator.load().shares() > 0 && coordinator.progress.later(None).is_some()
     }
 
     /// Waits for a moment in which no client's command is under way, but not for ever: they may come all the time.
     async fn finish_commands(&self) {
         let end = Instant::now() + self.core.options.peer_timeout;
-        while self.core.coordinator.load.now().0 > 0 && Instant::now() < end {
+        while self.core.coordinator.load().shares() > 0 && Instant::now() < end {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -325,7 +325,13 @@ impl LayoutChanges {
             .stats()
             .values()
             .any(|kept| kept.count > 0);
-        !kept && self.core.replica().regions_outside(|_| false).is_empty()
+        !kept
+            && self
+                .core
+                .replica()
+                .reclaimer()
+                .regions_outside(|_| false)
+                .is_empty()
     }
 
     /// Tells others what this node knows of the members: all, or as many as that in a large cluster, where pings do the rest.
@@ -399,7 +405,7 @@ impl LayoutChanges {
                 .map(|(partition, _)| *partition)
                 .collect();
             let coordinator = &self.core.coordinator;
-            coordinator.note_inherited(|region| {
+            coordinator.writer().note_inherited(|region| {
                 whole.contains(&region.partition) && !coordinator.view.load().owns_region(region)
             });
             // Where no owner is left nothing above waits, so the loop must not go on unless it gets somewhere.
@@ -411,12 +417,12 @@ impl LayoutChanges {
     /// Pulls the intents and rows of partitions from an owner, and the terms that it has granted.
     async fn pull_from(&self, owner: NodeId, partitions: &[Partition]) -> Pulled {
         let coordinator = &self.core.coordinator;
-        let syncs = &coordinator.syncs;
+        let syncs = coordinator.syncs();
         let has_intents = takeover::inherit(coordinator, owner, partitions).await;
         let mut pulled = syncs.sync_with(owner, partitions, Work::Repair).await;
         pulled.votes &= has_intents;
         if pulled.votes && !pulled.partitions.is_empty() {
-            pulled.votes = coordinator.terms.learn_from(owner, partitions).await == Some(true);
+            pulled.votes = coordinator.terms().learn_from(owner, partitions).await == Some(true);
         }
         pulled
     }

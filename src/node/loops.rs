@@ -55,10 +55,10 @@ impl Chores {
     pub(super) async fn reap_loop(self: Arc<Self>) {
         let coordinator = &self.core.coordinator;
         while !self.core.is_stopping() {
-            coordinator.note_lost_copies();
+            coordinator.reaper().note_lost_copies();
             let is_behind = self.core.replica().intake().takes(Intake::Removals)
                 && self.reaping.load(Ordering::Relaxed)
-                && coordinator.reap(self.core.options.max_skew).await;
+                && coordinator.reaper().reap(self.core.options.max_skew).await;
             sleep(if is_behind {
                 Duration::from_millis(1)
             } else {
@@ -96,7 +96,7 @@ impl Chores {
 
     /// Takes rows that a clear has hidden out of the store, then lets the clear go.
     async fn purge(self: &Arc<Self>, region: Region) -> Result<(), Fault> {
-        let Some(ticket) = self.core.replica().hidden_until(region) else {
+        let Some(ticket) = self.core.replica().reclaimer().hidden_until(region) else {
             return Ok(());
         };
         let committer = self.core.replica().committer().clone();
@@ -111,35 +111,40 @@ impl Chores {
                 .await;
             let replica = self.core.replica().clone();
             let step = blocking(&*self.core.env, move || {
-                replica.purge(region, ticket, &row, PURGE_BATCH)
+                replica.reclaimer().purge(region, ticket, &row, PURGE_BATCH)
             })
             .await;
             let Some(step) = step else { return Ok(()) };
             from = step?;
         }
         committer.wait(committer.last()).await.map_err(stored)?;
-        self.core.replica().drop_clear(region)
+        self.core.replica().reclaimer().drop_clear(region)
     }
 
     /// Takes rows of collections that were ended by a clock out of the store; then, if it `forgets`, lets such clocks go of
     /// which every owner has all.
     async fn purge_keys(self: &Arc<Self>, region: Region, forgets: bool) -> Result<(), Fault> {
-        let ended = self.core.replica().ended(region);
+        let ended = self.core.replica().reclaimer().ended(region);
         for head in &ended {
             self.purge_key(region, head).await?;
         }
         if !ended.is_empty() && forgets {
             self.core
                 .coordinator
+                .tombstones()
                 .reconcile_counters(region, &ended)
                 .await?;
-            self.core.coordinator.forget_clears(region, &ended).await?;
+            self.core
+                .coordinator
+                .tombstones()
+                .forget_clears(region, &ended)
+                .await?;
         }
         Ok(())
     }
 
     async fn purge_key(self: &Arc<Self>, region: Region, head: &Bytes) -> Result<(), Fault> {
-        let Some(hidden) = self.core.replica().hidden_in(region, head)? else {
+        let Some(hidden) = self.core.replica().reclaimer().hidden_in(region, head)? else {
             return Ok(());
         };
         let committer = self.core.replica().committer().clone();
@@ -150,7 +155,9 @@ impl Chores {
             let replica = self.core.replica().clone();
             let head = head.clone();
             let step = blocking(&*self.core.env, move || {
-                replica.purge_key(region, &head, &row, PURGE_BATCH)
+                replica
+                    .reclaimer()
+                    .purge_key(region, &head, &row, PURGE_BATCH)
             })
             .await;
             // What was not looked at may be there still.
@@ -168,7 +175,10 @@ impl Chores {
         }
         // The purge must be committed before the record that these rows are hidden is dropped.
         committer.wait(committer.last()).await.map_err(stored)?;
-        self.core.replica().purged_key(region, head, &hidden)
+        self.core
+            .replica()
+            .reclaimer()
+            .purged_key(region, head, &hidden)
     }
 
     /// Decides on the pace of background work anew, several times a second.
@@ -184,8 +194,9 @@ impl Chores {
         while !self.core.is_stopping() {
             let replica = self.core.replica().clone();
             let turn = replica
-                .has_room_to_reclaim()
-                .then(|| blocking(&*self.core.env, move || replica.reclaim_room()));
+                .reclaimer()
+                .has_space_to_reclaim()
+                .then(|| blocking(&*self.core.env, move || replica.reclaimer().reclaim_space()));
             let has_more = match turn {
                 Some(turn) => turn.await.unwrap_or(Ok(false)),
                 None => Ok(false),
@@ -210,7 +221,7 @@ impl Chores {
             ));
             let view = coordinator.view.load();
             let others = view.nodes.keys().filter(|node| **node != view.me);
-            for node in others.filter(|node| coordinator.transfers.lends_to(**node)) {
+            for node in others.filter(|node| coordinator.transfers().lends_to(**node)) {
                 drop(self.core.env.call(*node, &request));
             }
         }
@@ -219,14 +230,14 @@ impl Chores {
     pub(super) async fn queues_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(QUEUES_PAUSE).await;
-            self.core.coordinator.waiters.mend_queues().await;
+            self.core.coordinator.waiters().repair_queues().await;
         }
     }
 
     pub(super) async fn siblings_loop(self: Arc<Self>) {
         while !self.core.is_stopping() {
             sleep(SIBLINGS_PAUSE).await;
-            self.core.coordinator.mend_siblings().await;
+            self.core.coordinator.writer().repair_siblings().await;
         }
     }
 
@@ -235,8 +246,8 @@ impl Chores {
         // A store that has failed is not tended any more: it will be opened again, or it ends.
         while !self.core.is_stopping() && self.core.replica().intake().check_sound().is_ok() {
             turn = turn.wrapping_add(1);
-            self.core.coordinator.long_replies.forget_idle();
-            self.core.coordinator.transfers.forget_idle();
+            self.core.coordinator.long_replies().forget_idle();
+            self.core.coordinator.transfers().forget_idle();
             let replica = self.core.replica().clone();
             let tidy = turn.is_multiple_of(TURNS_TO_CHECKPOINT);
             let done = blocking(&*self.core.env, move || {

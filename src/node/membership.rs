@@ -453,8 +453,8 @@ impl Members {
             .keys()
             .any(|id| serves(&old, id) && !serves(&view, id));
         self.revoke_authority(&old, &view);
-        self.core.coordinator.steps.follow(&old, &view);
-        self.core.coordinator.leases.follow(&old, &view);
+        self.core.coordinator.steps().follow(&old, &view);
+        self.core.coordinator.leases().follow(&old, &view);
         let moved = view.slots.hash != old.slots.hash;
         self.core.coordinator.swap(view);
         if is_missed {
@@ -463,9 +463,9 @@ impl Members {
             self.liveness.hurry();
         }
         if moved {
-            self.core.coordinator.slots_moved.notify_one();
+            self.core.coordinator.slots_moved().notify_one();
         }
-        self.core.coordinator.waiters.queues().note_move();
+        self.core.coordinator.waiters().queues().note_move();
     }
 
     /// A partition that this node begins to coordinate, or to own, may have seen writes that it has not.
@@ -481,7 +481,12 @@ impl Members {
             .nodes
             .keys()
             .filter(|id| new.is_live(**id) && incarnation(new, id) != incarnation(old, id));
-        came_up.for_each(|id| self.core.coordinator.terms.doubt_grants_of(*id, &new.ring));
+        came_up.for_each(|id| {
+            self.core
+                .coordinator
+                .terms()
+                .doubt_grants_of(*id, &new.ring)
+        });
         let was_mine = |partition: &Partition| old.coordinator(*partition) == Some(self.core.me);
         // A node that comes up sees the others one by one, and each may coordinate until the next
         // is seen.
@@ -495,7 +500,7 @@ impl Members {
             .filter_map(|at| Some((at, new.coordinator(at)?)));
         self.core
             .coordinator
-            .terms
+            .terms()
             .hand_over(left.filter(|(_, next)| *next != self.core.me));
         for partition in new.ring.partitions().iter() {
             let mine = new.coordinator(partition) == Some(self.core.me);
@@ -509,15 +514,18 @@ impl Members {
                     && self
                         .core
                         .coordinator
-                        .terms
+                        .terms()
                         .kinds(new, partition)
                         .into_iter()
                         .any(gained)
             };
             if moved && !new.is_alone() {
-                self.core.coordinator.terms.set_caught_up(partition, false);
+                self.core
+                    .coordinator
+                    .terms()
+                    .set_caught_up(partition, false);
             } else if mine && (!was_mine(&partition) || gains()) {
-                self.core.coordinator.terms.revoke_authority(partition);
+                self.core.coordinator.terms().revoke_authority(partition);
             }
         }
         self.core.catch_up_due.notify_one();
@@ -598,7 +606,7 @@ impl Members {
         let mut past = self.past.lock();
         past.retain(|epoch| epoch.strong_count() > 0);
         // The holder of a lease may have been removed, and not know of the change.
-        past.is_empty() && !self.core.coordinator.given_leases.any_lasts()
+        past.is_empty() && !self.core.coordinator.given_leases().any_lasts()
     }
 
     /// Locks the membership. After a change the caller must `keep` it, unlock, and `refresh`.

@@ -77,7 +77,10 @@ impl Node {
     async fn fetch(&self, from: NodeId, region: Region, row: Bytes) -> bool {
         let fetching = async {
             let _place = self.missed_updates.places.acquire().await;
-            self.coordinator.syncs.compare_row(from, region, &row).await
+            self.coordinator
+                .syncs()
+                .compare_row(from, region, &row)
+                .await
         };
         match self
             .coordinator

@@ -191,7 +191,7 @@ impl Node {
             let partitions = coordinator.replica.partitions();
             partitions
                 .iter()
-                .for_each(|at| coordinator.terms.set_authoritative_alone(at));
+                .for_each(|at| coordinator.terms().set_authoritative_alone(at));
         }
         let core = NodeCore::new(me, coordinator, env, options, alone);
         let liveness = Liveness::new(&core, &watch);

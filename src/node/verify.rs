@@ -162,7 +162,7 @@ impl SyncSchedule {
         let pulled = self
             .core
             .coordinator
-            .syncs
+            .syncs()
             .sync_with(peer, partitions, Work::Repair)
             .await;
         self.verified.state.lock().running = None;

@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use arc_swap::{ArcSwap, Guard};
 use bytes::{BufMut, Bytes};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::base::codec::{DecodeError, Decoded, Reader};
@@ -107,6 +108,8 @@ pub struct Identity {
     synced: AtomicBool,
     /// Held while the mark is replaced, so that the newest is what stays.
     marking: Mutex<()>,
+    /// Notified when the actor is proven or replaced.
+    trusted: Notify,
 }
 
 impl Identity {
@@ -161,6 +164,7 @@ impl Identity {
             amnesiac: AtomicBool::new(amnesiac),
             synced: AtomicBool::new(given.synced),
             marking: Mutex::new(()),
+            trusted: Notify::new(),
         };
         identity.raise(spent.saturating_add(LEASE))?;
         Ok(identity)
@@ -204,6 +208,18 @@ impl Identity {
     /// node has no peers.
     pub fn prove(&self) {
         self.incarnation().proven.store(true, Ordering::Release);
+        self.trusted.notify_waiters();
+    }
+
+    /// Waits until the actor is proven and not doubted.
+    pub async fn until_trusted(&self) {
+        loop {
+            let trusted = self.trusted.notified();
+            if self.is_proven() && !self.is_doubted() {
+                return;
+            }
+            trusted.await;
+        }
     }
 
     /// Records that an unissued dot of `actor` was named. Returns whether this newly puts the
@@ -278,6 +294,7 @@ impl Identity {
         self.store.set_mark(&mark.write())?;
         self.amnesiac.store(amnesiac, Ordering::Release);
         self.incarnation.store(Arc::new(incarnation));
+        self.trusted.notify_waiters();
         Ok(())
     }
 

@@ -6,7 +6,7 @@
 //! merge  (a sync's row)      ┘
 //! ```
 //!
-//! Everything up to the committer's queue happens at once, under the region's lock or a [reservation] of the keys, and is
+//! Everything up to the committer's queue happens at once, under the region's lock or a [reservation](long_work) of the keys, and is
 //! visible to the next reader;
 //! what must survive waits for the [`Commit`]'s ticket. So the order of commits is the order of changes, and a
 //! connection's commands may follow each other without waiting for the disk.

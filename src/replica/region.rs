@@ -52,7 +52,7 @@ pub struct RegionState {
     /// life may have extended them further than is stored here, or they were forgotten here, and
     /// others have those sums.
     pub forgot: u64,
-    /// Counters that this life of the node has left out, see [`ActorLife::skipped`].
+    /// Counters that this life of the node has left out, see [`ActorIncarnation::skipped`].
     skipped: (u64, u64),
     /// Changes when the region is forgotten, wiped, rolled back or opened again: syncs that span a change are void (see
     /// rule 1 (clock join)).
@@ -89,7 +89,7 @@ pub struct RegionState {
     pub has_pages: bool,
     /// What the holder of the lock has done so far.
     pub(super) effort: Effort,
-    /// The keys that this state stands for while some are [reserved](super::reservation).
+    /// The keys that this state stands for while some are [reserved](crate::replica::long_work).
     pub(super) fence: Option<Fence>,
 }
 

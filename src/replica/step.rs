@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A step never waits for long while it holds a lock, so steps cannot deadlock. It starts over with all regions that it has met,
-//! so it ends. A long step of a few regions gets a [reservation](super::reservation) in each, as a long command does in one.
+//! so it ends. A long step of a few regions gets a [reservation](crate::replica::long_work) in each, as a long command does in one.
 
 mod held;
 mod proposed;

@@ -27,7 +27,9 @@ use super::questions::Questions;
 use crate::base::id::NodeId;
 use crate::env::{CallError, Env};
 use crate::metrics;
-use crate::peer::{Acknowledgement, BatchWriter, Exception, Request, Response, RowQuestion};
+use crate::peer::{
+    Acknowledgement, BatchWriter, DeltaRequest, Exception, Request, Response, RowQuestion,
+};
 use crate::storage::Committer;
 
 /// A batch leaves at this size. Its receiver then needs some milliseconds for it.
@@ -139,7 +141,10 @@ impl ChangeStreams {
         if open.get(&peer).is_some_and(|(_, batch)| is_meant(batch))
             && let Some((writer, batch)) = open.remove(&peer)
         {
-            let call = self.env.call(peer, &Request::Changes(writer.finish()));
+            let call = self.env.call(
+                peer,
+                &Request::Delta(DeltaRequest::Changes(writer.finish())),
+            );
             batch.0.lock().call = Some(call);
         }
     }

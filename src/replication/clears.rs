@@ -20,7 +20,7 @@ use crate::base::id::{NodeId, Region};
 use crate::causality::Clock;
 use crate::env::blocking;
 use crate::model::Fault;
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, SyncRequest};
 
 /// Counters that are settled in one go.
 const AT_ONCE: usize = 200;
@@ -54,7 +54,7 @@ impl Tombstones<'_> {
         }
         let mut due = Vec::new();
         for head in heads {
-            let clears = self.core.replica.cleared(region, head)?;
+            let clears = self.core.replica.reclaimer().cleared(region, head)?;
             due.extend((!clears.is_empty()).then_some((head, clears)));
         }
         if due.is_empty() {
@@ -66,7 +66,7 @@ impl Tombstones<'_> {
         for (head, clears) in due {
             let seen = clears.iter().filter(|(dot, clear)| {
                 let by = |clock: &Clock| clock.contains(*dot) && clock.covers(clear);
-                self.core.replica.covers(region, clear) && clocks.iter().all(by)
+                self.core.replica.reclaimer().covers(region, clear) && clocks.iter().all(by)
             });
             let dots: Vec<_> = seen.map(|(dot, _)| *dot).collect();
             if !dots.is_empty() {
@@ -75,7 +75,7 @@ impl Tombstones<'_> {
                 self.core.replica.update(
                     region,
                     now,
-                    |draft| draft.forget_clears(head, &dots),
+                    |draft| draft.editor().forget_clears(head, &dots),
                     replicate,
                 )?;
             }
@@ -89,7 +89,13 @@ impl Tombstones<'_> {
     pub async fn reconcile_counters(self, region: Region, heads: &[Bytes]) -> Result<(), Fault> {
         let mut due = Vec::new();
         for head in heads {
-            due.extend(self.core.replica.keeps_seen(region, head)?.then_some(head));
+            due.extend(
+                self.core
+                    .replica
+                    .reclaimer()
+                    .keeps_seen(region, head)?
+                    .then_some(head),
+            );
         }
         if due.is_empty() || !self.core.may_give_dots() {
             return Ok(());
@@ -103,12 +109,12 @@ impl Tombstones<'_> {
         if !owners
             .iter()
             .chain(&others)
-            .all(|clock| self.core.replica.covers(region, clock))
+            .all(|clock| self.core.replica.reclaimer().covers(region, clock))
         {
             return Ok(());
         }
         for head in due {
-            let clears = self.core.replica.cleared(region, head)?;
+            let clears = self.core.replica.reclaimer().cleared(region, head)?;
             let is_known = |clock: &Clock| {
                 clears
                     .iter()
@@ -160,7 +166,11 @@ impl Tombstones<'_> {
     ) -> Option<Vec<Clock>> {
         let me = self.core.view.load().me;
         let asked = nodes.filter(|node| *node != me).map(|node| async move {
-            match self.core.ask(node, &Request::Snapshot(region)).await? {
+            match self
+                .core
+                .ask(node, &Request::Sync(SyncRequest::Snapshot(region)))
+                .await?
+            {
                 Response::Snapshot(snapshot) => Some(snapshot.clock),
                 _ => None,
             }

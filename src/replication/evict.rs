@@ -13,7 +13,7 @@ use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call};
 use crate::metrics;
 use crate::model::Draft;
-use crate::model::look::written_ms;
+use crate::model::key_reader::written_ms;
 use crate::replica::Victim;
 use crate::resp::Reply;
 
@@ -27,7 +27,7 @@ pub(super) static EVICT: Spec = Spec::new(
     Handler::Write(evict),
 )
 .arity(4)
-.only_looks()
+.no_touch()
 .events(Events::Evicts)
 .keys(Keys::FIRST);
 

@@ -3,12 +3,12 @@
 use std::fmt::Display;
 
 use super::wrote::Wrote;
-use crate::base::headroom::NoHeadroom;
 use crate::base::id::NodeId;
 use crate::cluster::STEPS;
 use crate::cluster::{ClusterView, OUTCOMES};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle, Uncertainty};
 use crate::commands::{Answer, CommandError};
+use crate::memory::NoHeadroom;
 use crate::peer::Response;
 use crate::peer::StepResponse;
 use crate::resp::Reply;

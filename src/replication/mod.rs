@@ -20,13 +20,13 @@ mod clears;
 mod detour;
 mod evict;
 pub mod export;
+pub mod fetch;
 mod finished;
 pub mod former_scripts;
 pub mod key_by_key;
-mod large;
+pub mod large;
 pub mod lease;
 pub mod load;
-pub mod long;
 mod lost_copies;
 pub mod migrate;
 pub mod multi_key;
@@ -44,9 +44,6 @@ mod shared;
 pub mod step;
 pub mod trace;
 pub mod tracking;
-pub mod transfer;
-pub mod turnstile;
-pub mod under_way;
 mod vetted;
 pub mod wait;
 pub mod write;
@@ -62,8 +59,8 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Notify;
 
 use self::blocking::waiting::Waiters;
+use self::large::long_replies::LongReplies;
 use self::lease::{GivenLeases, HeldLeases};
-use self::long::LongReplies;
 use self::peer_latency::PeerLatencies;
 use self::pubsub::Publisher;
 use self::read::QuorumReader;
@@ -81,6 +78,7 @@ use crate::cluster::{ClusterView, Uptimes};
 use crate::commands::core::session::Quorum;
 use crate::commands::{Answer, Call, Spec};
 use crate::env::Env;
+use crate::memory::Budget;
 use crate::model::Draft;
 use crate::peer::IdempotencyId;
 use crate::replica::Replica;
@@ -90,11 +88,10 @@ use crate::storage::Ticket;
 use self::change_stream::ChangeStreams;
 pub use self::finished::Finished;
 pub use self::large::MANY_ARGUMENTS;
-use self::load::Load;
+use self::large::Transfers;
 pub use self::quorum::{Need, Quorums};
 pub use self::route::MAX_HOPS;
 pub use self::shared::CoordinatorCore;
-use self::transfer::Transfers;
 pub use self::write::term::GrantedTerm;
 use self::write::term::HeldTerms;
 pub use self::wrote::{ConnectionWrites, Wrote};
@@ -175,11 +172,11 @@ pub struct Coordinator {
     uptimes: Uptimes,
     lost_copies: Arc<lost_copies::LostCopies>,
     /// What is being coordinated or forwarded.
-    load: Arc<Load>,
+    load: Arc<Budget>,
     /// What clients may write before eviction has to catch up.
     credit: Arc<write_credit::WriteCredit>,
     /// Fan-outs that continue after their reply.
-    behind: Arc<Load>,
+    behind: Arc<Budget>,
     /// The scripts that this node has met.
     scripts: Arc<Scripts>,
     /// The functions that it has read.
@@ -241,11 +238,11 @@ impl Coordinator {
         let given_leases = GivenLeases::new(&core);
         let terms = HeldTerms::new(&core, &given_leases);
         let leases = HeldLeases::new(&core, &terms);
-        let transfers = Transfers::new(&core);
+        let transfers = Transfers::new(&core, scripts.running());
         let syncs = Arc::new(Syncs::new(&core, &terms, &leases, &transfers));
         let written = Arc::new(write::strict::Written::new(&core.replica));
-        let load = Load::new(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
-        let behind = Load::new(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
+        let load = Budget::for_queue(MAX_COMMANDS_UNDER_WAY, MAX_BYTES_UNDER_WAY);
+        let behind = Budget::for_queue(MAX_FAN_OUTS_BEHIND, MAX_BYTES_BEHIND);
         let (watched, lost_copies, credit, access) = Default::default();
         let publisher = Publisher::new(&core);
         let reader = QuorumReader::new(
@@ -317,8 +314,8 @@ impl Coordinator {
     /// scripts that are kept.
     pub fn limit_queues(&self, under_way: usize, behind: usize, scripts: usize) {
         self.scripts.keep_at_most(scripts);
-        self.load.set_most_bytes(under_way.min(MAX_BYTES_UNDER_WAY));
-        self.behind.set_most_bytes(behind.min(MAX_BYTES_BEHIND));
+        self.load.set_limit(under_way.min(MAX_BYTES_UNDER_WAY));
+        self.behind.set_limit(behind.min(MAX_BYTES_BEHIND));
     }
 
     /// The deadline, on the clock of `node`, for starting a request that this node awaits for
@@ -364,7 +361,7 @@ impl Coordinator {
         &self.uptimes
     }
 
-    pub fn load(&self) -> &Arc<Load> {
+    pub fn load(&self) -> &Arc<Budget> {
         &self.load
     }
 

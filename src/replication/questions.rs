@@ -14,7 +14,7 @@ use tokio::task::yield_now;
 use crate::base::id::NodeId;
 use crate::causality::RowAnswer;
 use crate::env::{CallError, Env};
-use crate::peer::{Request, Response, RowQuestion};
+use crate::peer::{Request, Response, RowQuestion, SyncRequest};
 
 /// A message leaves with this many questions, or with keys of this many bytes.
 const FULL: (usize, usize) = (256, 64 << 10);
@@ -75,10 +75,11 @@ impl Questions {
         let Some(unsent) = self.open.lock().remove(&peer) else {
             return;
         };
-        let request = Request::Rows(unsent.questions);
+        let request = Request::Sync(SyncRequest::Rows(unsent.questions));
         let call = self.env.call(peer, &request);
         self.env.spawn(Box::pin(async move {
-            let (Ok(Response::Rows(answers)), Request::Rows(questions)) = (call.await, request)
+            let (Ok(Response::Rows(answers)), Request::Sync(SyncRequest::Rows(questions))) =
+                (call.await, request)
             else {
                 return;
             };
@@ -142,8 +143,10 @@ mod tests {
             };
             let short = |it: &RowQuestion| (it.row.len() < 100).then(|| answer(&it.row));
             let (count, response) = match request {
-                Request::Row { row, .. } => (0, Response::Row(answer(row))),
-                Request::Rows(all) => (all.len(), Response::Rows(all.iter().map(short).collect())),
+                Request::Sync(SyncRequest::Row { row, .. }) => (0, Response::Row(answer(row))),
+                Request::Sync(SyncRequest::Rows(all)) => {
+                    (all.len(), Response::Rows(all.iter().map(short).collect()))
+                }
                 _ => unreachable!(),
             };
             self.messages.lock().push((to.0, count));

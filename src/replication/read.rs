@@ -21,8 +21,8 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Duration, Instant, timeout_at};
 
 use super::change_stream::ChangeStreams;
+use super::large::{Transfers, Versions};
 use super::lease::HeldLeases;
-use super::load::Load;
 use super::lost_copies::LostCopies;
 use super::peer_latency::PeerLatencies;
 use super::quorum::Need;
@@ -30,7 +30,6 @@ use super::repair::sync::{SyncError, Syncs};
 use super::scripts::transaction;
 use super::scripts::watched::Watched;
 use super::trace::{self, Step};
-use super::transfer::{Transfers, Versions};
 use super::vetted::{Dots, Vetted};
 use super::write::fan_out;
 use super::write::fan_out::Nodes;
@@ -41,10 +40,12 @@ use crate::causality::{Cell, Dot, RowAnswer, Text, Version};
 use crate::cluster::ClusterView;
 use crate::cluster::view::ReplicaSlot;
 use crate::commands::{Answer, Call};
+use crate::memory::Budget;
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey, View};
-use crate::peer::{Request, Response, RowQuestion};
+use crate::peer::{DeltaRequest, Request, Response, RowQuestion};
 use crate::replica::Demand;
+use crate::replication::load::Entered;
 use crate::resp::Reply;
 
 /// Most rows of a collection that are compared for a read where this node holds everything acknowledged anyway: larger
@@ -134,7 +135,7 @@ struct Merged {
 /// Reads the keys of one region: alone, under leases, or at a quorum with read repair.
 pub(super) struct QuorumReader {
     core: Arc<CoordinatorCore>,
-    load: Arc<Load>,
+    load: Arc<Budget>,
     leases: Arc<HeldLeases>,
     syncs: Arc<Syncs>,
     streams: Arc<ChangeStreams>,
@@ -148,7 +149,7 @@ impl QuorumReader {
     #[expect(clippy::too_many_arguments)]
     pub fn new(
         core: &Arc<CoordinatorCore>,
-        load: &Arc<Load>,
+        load: &Arc<Budget>,
         leases: &Arc<HeldLeases>,
         syncs: &Arc<Syncs>,
         streams: &Arc<ChangeStreams>,
@@ -188,7 +189,7 @@ impl QuorumReader {
         if asking.others == 0 {
             return self.read_alone(view, region, &task, command);
         }
-        let entered = match self.load.admit(view, &task.args) {
+        let entered = match Entered::admit(&self.load, view, &task.args) {
             Ok(entered) => entered,
             Err(overloaded) => return Started::Done(overloaded),
         };
@@ -328,8 +329,8 @@ impl QuorumReader {
     ) -> Option<(Finished, bool)> {
         let call = task.call();
         let demand = Demand {
-            keys: &|| self.core.key_set(task),
-            length: self.core.length_of(task),
+            keys: &|| task.key_set(),
+            length: task.length(&self.core.replica),
             may_refuse: true,
         };
         let (answer, has_met_expired) =
@@ -426,7 +427,8 @@ impl QuorumReader {
             .asked_too_early(self.core.replica.arrivals())
             .collect();
         for row in question.rows {
-            unsure.extend(vetted.unsure_of(&*self.core.replica.cell(question.region, row)?));
+            unsure
+                .extend(vetted.unsure_of(&*self.core.replica.reader().cell(question.region, row)?));
         }
         for peer in unsure {
             if let Some(at) = question
@@ -514,7 +516,7 @@ impl QuorumReader {
         Box::pin(
             self.core
                 .progress
-                .patiently(Some(region), deadline, levelling),
+                .timeout_at(Some(region), deadline, levelling),
         )
         .await
     }
@@ -623,7 +625,12 @@ impl QuorumReader {
         let calls: Vec<_> = rows
             .iter()
             .map(|row| {
-                let cell = self.core.replica.cell(region, row).unwrap_or_default();
+                let cell = self
+                    .core
+                    .replica
+                    .reader()
+                    .cell(region, row)
+                    .unwrap_or_default();
                 let dots = cell.dots().collect();
                 named.extend(cell.dots());
                 let row = row.clone();
@@ -677,21 +684,25 @@ impl QuorumReader {
             self.core
                 .replica
                 .apply(&delta, self.core.env.now_ms(), false)?;
-            let change = self.core.replica.reply(region, row, answer)?;
+            let change = self
+                .core
+                .replica
+                .anti_entropy()
+                .reply(region, row, answer)?;
             if !change.is_empty() {
                 repair.rows.push((row.clone(), change));
             }
         }
         let is_sent = !repair.is_empty() && self.core.view.load().holders(region).contains(&peer);
-        let request = Request::Apply {
+        let request = Request::Delta(DeltaRequest::Apply {
             delta: repair,
             term: None,
             conditional: false,
             exact: false,
-        };
+        });
         let repair = is_sent.then(|| self.transfers.call(peer, &request));
         for (row, (answer, asked)) in rows.iter().zip(&answers) {
-            let (digest, size) = digest_and_size(&*self.core.replica.cell(region, row)?);
+            let (digest, size) = digest_and_size(&*self.core.replica.reader().cell(region, row)?);
             // What this node wrote since the question is no difference. What came from others may be outdated.
             let differs = answer.digest != digest
                 && (answer.digest != *asked

@@ -29,9 +29,9 @@ use crate::cluster::ClusterView;
 use crate::commands::core::session::Quorum;
 use crate::commands::{events, resolve};
 use crate::env::blocking;
-use crate::model::look::has_expired_part;
+use crate::model::key_reader::has_expired_part;
 use crate::model::{Draft, Fault, RowKey};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::Expired;
 use crate::replication::read::rows_of;
 
@@ -75,6 +75,7 @@ impl Reaper<'_> {
         let has_expired = |row: &Bytes| {
             self.core
                 .replica
+                .reader()
                 .cell(region, row)
                 .is_ok_and(|cell| has_expired_part(&cell, self.core.env.now_ms()))
         };
@@ -201,7 +202,10 @@ impl Reaper<'_> {
         let behind = now.saturating_sub(self.core.replica.tally(region).next_deadline);
         let batch = BATCH.0 + behind.min((BATCH.1 - BATCH.0) as u64) as usize;
         let replica = self.core.replica.clone();
-        let expired = blocking(&*self.core.env, move || replica.expired(region, now, batch)).await;
+        let expired = blocking(&*self.core.env, move || {
+            replica.reclaimer().expired(region, now, batch)
+        })
+        .await;
         let expired = expired.unwrap_or(Ok(Vec::new()))?;
         let found: usize = expired.iter().map(|it| it.fields.len().max(1)).sum();
         if !self.merge_expired(view, region, &expired, strays).await?
@@ -342,7 +346,7 @@ impl Reaper<'_> {
                 let foreign = loose().filter(|region| !view.holders(**region).contains(&node));
                 let foreign: BTreeSet<Partition> = foreign.map(|region| region.partition).collect();
                 (!foreign.is_empty()).then_some(async move {
-                    let request = Request::Roots(foreign.into_iter().collect());
+                    let request = Request::Sync(SyncRequest::Roots(foreign.into_iter().collect()));
                     match self.core.ask(node, &request).await? {
                         Response::Roots { regions, votes } if votes => {
                             Some((node, regions.into_iter().map(|it| it.0).collect()))
@@ -365,7 +369,7 @@ impl Reaper<'_> {
         let mut noted = Noted::default();
         let reap = |draft: &mut Draft| {
             if has_events {
-                draft.save();
+                draft.editor().save();
             }
             reap(draft)?;
             noted.expired = draft.outlived();

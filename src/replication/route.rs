@@ -20,7 +20,8 @@ use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::{Flags, Group, Handler};
 use crate::env::CallError;
 use crate::metrics;
-use crate::peer::{Request, Response};
+use crate::peer::{CommandRequest, Request, Response};
+use crate::replication::load::Entered;
 use crate::resp::Reply;
 
 /// How often a command may be forwarded: by the node that the client talks to, and by one that
@@ -38,7 +39,7 @@ impl Coordinator {
         }
         // An older coordinator would not even know the command.
         if matches!(task.spec.group, Group::Json | Group::Bloom)
-            && !self.replica.allows_module_types()
+            && !self.replica.row_cache().allows_module_types()
         {
             return Started::Done(Finished::reply(Reply::error(OLD_MEMBER)));
         }
@@ -110,7 +111,7 @@ impl Coordinator {
                 trace::note_absent_owners(&view, region);
             }
             Onwards::Elsewhere => {
-                let entered = match self.load.admit(&view, &task.args) {
+                let entered = match Entered::admit(&self.load, &view, &task.args) {
                     Ok(entered) => entered,
                     Err(overloaded) => return Started::Done(overloaded),
                 };
@@ -131,21 +132,17 @@ impl Coordinator {
                 }
             }));
         }
-        if self
-            .replica
-            .long_work()
-            .holds(region, || self.key_set(&task))
-        {
+        if self.replica.long_work().holds(region, || task.key_set()) {
             let this = self.clone();
             return Started::Later(Box::pin(async move {
-                this.await_keys(region, || this.key_set(&task)).await;
+                this.transfers.await_keys(region, || task.key_set()).await;
                 this.run_streamed(task).await
             }));
         }
-        if self.needs_preparing(&task) {
-            return self.start_prepared(region, task);
+        if task.needs_preparing(&self.replica) {
+            return super::large::start_prepared(self, region, task);
         }
-        if !task.spec.only_looks {
+        if !task.spec.no_touch {
             let (now, writes) = (self.env.now_ms(), task.spec.flags.has(Flags::WRITE));
             let note = |key: &Bytes| self.replica.access_stats().note(task.db, key, now, writes);
             match task.spec.keys.single(&task.args) {
@@ -165,7 +162,7 @@ impl Coordinator {
         if !view.has_steps() && task.step.is_none() || task.db == Db::OWN {
             return self.start_unfenced(view, region, task);
         }
-        if self.feeds.gate.is_closed() && matches!(task.spec.in_step(), Handler::Write(_)) {
+        if self.feeds.gate().is_closed() && matches!(task.spec.in_step(), Handler::Write(_)) {
             return self.start_after_gate(task);
         }
         entry::start(self, view, region, task)
@@ -174,7 +171,7 @@ impl Coordinator {
     fn start_after_gate(self: &Arc<Self>, task: Task) -> Started {
         let this = self.clone();
         Started::Later(Box::pin(async move {
-            this.feeds.gate.pass().await;
+            this.feeds.gate().pass().await;
             this.run(task).await
         }))
     }
@@ -189,7 +186,7 @@ impl Coordinator {
     ) -> Started {
         match task.spec.run {
             Handler::Read(read) => self.reader.start_read(view, region, task, read),
-            Handler::Write(_) if self.feeds.gate.is_closed() => self.start_after_gate(task),
+            Handler::Write(_) if self.feeds.gate().is_closed() => self.start_after_gate(task),
             Handler::Write(write) => self.waiters.serving(region, task, |task| {
                 self.writer
                     .start_write(view, region, task, write, || Router(self.clone()))
@@ -251,7 +248,7 @@ impl Coordinator {
             }
             tried.push(node);
             trace::note(Step::SendsOn(node));
-            let request = Request::Execute {
+            let request = Request::Command(CommandRequest::Execute {
                 hops,
                 db: task.db,
                 quorum,
@@ -259,7 +256,7 @@ impl Coordinator {
                 idempotency_id: task.idempotency_id,
                 until_ms: self.until(node, time_limit, task.until_ms),
                 step: task.step_options(),
-            };
+            });
             let sent = Instant::now();
             match self
                 .ask_coordinator(node, region, request, time_limit)
@@ -325,11 +322,11 @@ impl Coordinator {
         let (mut call, lent) = self.transfers.forward(node, region, &request);
         // A step may be at work in any region.
         let region =
-            (!matches!(request, Request::Execute { step, .. } if step.any_keys)).then_some(region);
+            (!matches!(request, Request::Command(CommandRequest::Execute { step, .. }) if step.any_keys)).then_some(region);
         drop(request);
         let mut deadline = Instant::now() + time_limit;
         let answer = loop {
-            if let Ok(answer) = self.progress.patiently(region, deadline, &mut call).await {
+            if let Ok(answer) = self.progress.timeout_at(region, deadline, &mut call).await {
                 break answer?;
             }
             let later = lent.as_ref().and_then(|lent| lent.last_read());
@@ -455,7 +452,8 @@ impl Router {
         let guard =
             entry::lock(coordinator, entry::key_ids(task), Mode::Exclusive, deadline).await?;
         coordinator
-            .await_keys(region, || coordinator.key_set(task))
+            .transfers
+            .await_keys(region, || task.key_set())
             .await;
         Some(guard)
     }

@@ -14,10 +14,10 @@ use tokio::sync::futures::Notified;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
+use super::large::{Progress, ProgressGuard};
 use super::quorum::Quorums;
 use super::repair::throttle::{Rules, Throttle};
 use super::tracking::Tracking;
-use super::under_way::{Progress, UnderWay};
 use super::{Finished, Started};
 use crate::base::id::{Db, NodeId, Region};
 use crate::base::timeouts::replication::FRESH_VIEW;
@@ -71,7 +71,9 @@ impl CoordinatorCore {
         databases: u16,
         timeout: Duration,
     ) -> Arc<CoordinatorCore> {
-        replica.allow_module_types(view.has_module_types());
+        replica
+            .row_cache()
+            .allow_module_types(view.has_module_types());
         let progress = Progress::new(timeout);
         let (reporter, aside) = (progress.clone(), env.clone());
         replica.long_work().on_begin(Box::new(move |region| {
@@ -97,7 +99,9 @@ impl CoordinatorCore {
 
     /// Replaces the view.
     pub fn swap(&self, view: ClusterView) {
-        self.replica.allow_module_types(view.has_module_types());
+        self.replica
+            .row_cache()
+            .allow_module_types(view.has_module_types());
         let (view, mut swapped) = (Arc::new(view), self.swapped.lock());
         self.view.store(view.clone());
         self.tracking.set_view(&view);
@@ -145,7 +149,7 @@ impl CoordinatorCore {
     }
 
     /// Moves other tasks off this thread, and has all nodes wait for the large work that begins on it.
-    pub(super) fn begin_large(&self, region: Region) -> UnderWay {
+    pub(super) fn begin_large(&self, region: Region) -> ProgressGuard {
         self.env.step_aside();
         self.progress.begin(region)
     }
@@ -158,7 +162,7 @@ impl CoordinatorCore {
         work: impl Future<Output = T>,
     ) -> Result<T, Elapsed> {
         self.progress
-            .patiently(region, Instant::now() + time, work)
+            .timeout_at(region, Instant::now() + time, work)
             .await
     }
 
@@ -217,7 +221,7 @@ impl CoordinatorCore {
 
     /// Notes the use of a command's keys, for eviction, `OBJECT IDLETIME` and `OBJECT FREQ`.
     pub(in crate::replication) fn note_use(&self, db: Db, call: &Call, now: u64) {
-        if !call.spec.only_looks {
+        if !call.spec.no_touch {
             let stats = self.replica.access_stats();
             call.keys()
                 .for_each(|key| stats.note(db, key, now, call.spec.counts_as_write()));

@@ -16,7 +16,9 @@ use super::{Coordinator, CoordinatorCore};
 use crate::base::id::{ActorId, Db, NodeId, Partition, Region};
 use crate::base::timeouts::replication::{LOCAL_SYNC, WAIT_POLL};
 use crate::causality::{Clock, Dot};
-use crate::peer::{PeerRefusal, Request, Response, StepRequest, StepResponse};
+use crate::peer::{
+    DeltaRequest, PeerRefusal, Request, Response, StepRequest, StepResponse, SyncRequest,
+};
 use crate::resp::Reply;
 
 /// A connection's database and writes.
@@ -213,7 +215,12 @@ impl CopyCounter<'_> {
         } else if is_here {
             clock = self.core.replica.clock(region);
         } else {
-            match self.core.env.call(node, &Request::Snapshot(region)).await {
+            match self
+                .core
+                .env
+                .call(node, &Request::Sync(SyncRequest::Snapshot(region)))
+                .await
+            {
                 Ok(Response::Snapshot(snapshot)) if synced => clock = snapshot.clock,
                 Ok(Response::Snapshot(snapshot)) => return Some(snapshot.clock),
                 _ => return None,
@@ -228,11 +235,11 @@ impl CopyCounter<'_> {
                 .env
                 .call(
                     node,
-                    &Request::Has {
+                    &Request::Delta(DeltaRequest::Has {
                         region,
                         dot,
                         synced,
-                    },
+                    }),
                 )
                 .await
             {

@@ -199,7 +199,7 @@ pub async fn keep_searching(seeds: Seeds, introduction: Introduction, current: C
     loop {
         sleep(SEARCH_PAUSE.0).await;
         let node = current.get();
-        if node.sees_nobody() || searched.elapsed() >= SEARCH_PAUSE.1 {
+        if node.is_isolated() || searched.elapsed() >= SEARCH_PAUSE.1 {
             search(&introduction, &node).await;
             searched = Instant::now();
         }

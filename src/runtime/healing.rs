@@ -26,7 +26,7 @@ use crate::metrics;
 use crate::node::{MEMBERSHIP_KEY, Node, StoreKept, check_other_owners};
 use crate::replica::{Intake, STEP_KEYS, TERM_KEYS};
 use crate::server::Server;
-use crate::storage::room::Room;
+use crate::storage::capacity::DiskCapacity;
 use crate::storage::{Batch, Change, DAMAGE_HELP, FileCheck, Space, StoreError, aside};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -157,7 +157,7 @@ fn tend(node: &Node, dir: &Path, reason_to_replace: Option<String>) -> io::Resul
 /// Given that writes are refused, whether room is the reason.
 fn is_short_of_room(node: &Node, dir: &Path) -> bool {
     node.replica().intake().check_sound().is_ok()
-        || Room::at(dir).is_ok_and(|room| room.free < room.size / 20)
+        || DiskCapacity::at(dir).is_ok_and(|room| room.free < room.size / 20)
 }
 
 fn finish_refill(node: &Node, dir: &Path) -> io::Result<()> {

@@ -36,7 +36,7 @@ use crate::metrics;
 use crate::node::{CurrentNode, DiskFigures, Node};
 use crate::replica::{Intake, Replica};
 use crate::server::{DiskSpace, Server};
-use crate::storage::room::Room;
+use crate::storage::capacity::DiskCapacity;
 use crate::storage::{Committer, Store, StoreError, StoreUsage};
 
 /// How often to look.
@@ -72,7 +72,7 @@ pub enum Ended {
 
 /// The free disk space, and how much is required.
 struct Left {
-    room: Room,
+    room: DiskCapacity,
     needs: DiskNeeds,
 }
 
@@ -85,7 +85,7 @@ pub struct Keeper {
     links: Arc<Links>,
     open: OpenStore,
     recovered: Option<Instant>,
-    room: Questions<std::io::Result<(Room, StoreUsage)>>,
+    room: Questions<std::io::Result<(DiskCapacity, StoreUsage)>>,
     probes: Questions<std::io::Result<()>>,
     intake: Intake,
     intake_since: Instant,
@@ -315,7 +315,7 @@ impl Keeper {
 
     async fn room(&mut self) -> Option<Left> {
         let (dir, store) = (self.dir(), self.open.store.clone());
-        let measure = move || Ok((Room::at(&dir)?, store.usage()));
+        let measure = move || Ok((DiskCapacity::at(&dir)?, store.usage()));
         let (room, usage) = self.room.ask(DISK_SPACE_TIMEOUT, measure).await?.ok()?;
         let needs = DiskNeeds::of(self.settings.config().disk_free_min, room.size, &usage);
         self.server.note_disk(DiskSpace {

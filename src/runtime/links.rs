@@ -31,7 +31,9 @@ use crate::env::CallError;
 use crate::metrics;
 use crate::node::{CurrentNode, Node};
 use crate::peer::frame::take_frame;
-use crate::peer::{Request, Response, StepRequest};
+use crate::peer::{
+    ClusterRequest, DeltaRequest, LargeRequest, Request, Response, StepRequest, SyncRequest,
+};
 use crate::tls::Stream;
 
 /// Most bytes of requests that may wait for one peer: a peer that does not read is as good as away.
@@ -264,12 +266,18 @@ impl Link {
         state.last_id += 1;
         let id = state.last_id;
         let features = state.features;
-        let is_urgent = matches!(request, Request::Ping { .. } | Request::Progress(_));
+        let is_urgent = matches!(
+            request,
+            Request::Cluster(ClusterRequest::Ping { .. })
+                | Request::Large(LargeRequest::Progress(_))
+        );
         state
             .out
             .push(id, is_urgent, |out| request.put(features, out));
-        state.has_batch |= matches!(request, Request::Changes(_) | Request::Rows(_))
-            || matches!(step, Some(StepRequest::Accept { .. }));
+        state.has_batch |= matches!(
+            request,
+            Request::Delta(DeltaRequest::Changes(_)) | Request::Sync(SyncRequest::Rows(_))
+        ) || matches!(step, Some(StepRequest::Accept { .. }));
         state.waiting.insert(id, sender);
         state.silent_since.get_or_insert_with(Instant::now);
         drop(state);
@@ -547,12 +555,19 @@ mod tests {
     async fn what_is_asked_of_a_peer_that_has_just_ended_and_did_not_leave_is_not_done() {
         let link = Link::default();
         link.state.lock().rise(None);
-        let written = link.send(&Request::Describe, 100).unwrap();
+        let written = link
+            .send(&Request::Cluster(ClusterRequest::Describe), 100)
+            .unwrap();
         assert!(!link.state.lock().take().is_empty());
-        let left_behind = link.send(&Request::Describe, 100).unwrap();
+        let left_behind = link
+            .send(&Request::Cluster(ClusterRequest::Describe), 100)
+            .unwrap();
         link.state.lock().fall();
         assert_eq!(written.await.unwrap().unwrap_err(), CallError::NoAnswer);
         assert_eq!(left_behind.await.unwrap().unwrap_err(), CallError::NotSent);
-        assert!(link.send(&Request::Describe, 100).is_none());
+        assert!(
+            link.send(&Request::Cluster(ClusterRequest::Describe), 100)
+                .is_none()
+        );
     }
 }

@@ -24,7 +24,7 @@ use crate::peer::handshake::{
     HandshakeStep, Hello, LinkSecret, NONCE_BYTES, Prover, VERSION, check_sender,
     objection_to_welcome, sender_of_description,
 };
-use crate::peer::{Objection, Request, Response};
+use crate::peer::{ClusterRequest, Objection, Request, Response};
 use crate::server::Server;
 use crate::server::readiness::LinkFailures;
 use crate::tls::Stream;
@@ -157,7 +157,9 @@ impl Welcome {
 /// Asks a node of 0.2.0 who it is. It does not say while its store has failed.
 async fn ask_for_id(stream: &mut Stream) -> std::io::Result<Option<NodeId>> {
     let mut out = BytesMut::new();
-    put_frame(&mut out, 0, |out| Request::Describe.put(0, out));
+    put_frame(&mut out, 0, |out| {
+        Request::Cluster(ClusterRequest::Describe).put(0, out)
+    });
     stream.write_all(&out).await?;
     stream.flush().await?;
     let answer = receive_frame(stream, &mut BytesMut::new()).await?;

@@ -341,9 +341,9 @@ async fn discover_peers(
     }
     links.first_attempts(current, introduction).await;
     let node = current.get();
-    if node.sees_nobody() && discovery::search(introduction, &node).await {
+    if node.is_isolated() && discovery::search(introduction, &node).await {
         let met = async {
-            while node.sees_nobody() {
+            while node.is_isolated() {
                 sleep(CHECK_INTERVAL).await;
             }
         };

@@ -124,7 +124,7 @@ impl ClusterSettings {
             Reload::Memory => {
                 let shares = memory_shares(config);
                 apply_shares(&shares, &node);
-                replica.set_cache_bytes(shares.rows);
+                replica.row_cache().resize(shares.rows);
             }
             Reload::LatencyMonitor => self.spikes.set_threshold(config.latency_threshold_ms),
             Reload::Tracing => self.spans.configure(config),
@@ -283,24 +283,28 @@ pub(super) fn configure(node: &Node, config: &Config) {
         .tracking
         .table()
         .set_max_keys(config.tracked_keys);
-    node.coordinator.leases.set_on(config.read_leases);
-    node.coordinator.given_leases.set_on(config.read_leases);
+    node.coordinator.leases().set_on(config.read_leases);
+    node.coordinator.given_leases().set_on(config.read_leases);
     node.replica().hints().set_limit(config.hint_limit);
     apply_shares(&memory_shares(config), node);
     node.coordinator
-        .scripts
-        .running
+        .scripts()
+        .running()
         .set_threshold(config.busy_reply_threshold);
     node.coordinator
-        .scripts
-        .running
+        .scripts()
+        .running()
         .set_timeout(config.script_timeout_ms);
     node.evictor.configure(config.eviction);
-    node.replica().set_stream_settings(config.stream_settings);
-    node.replica().set_compact_limits(config.compact_limits);
+    node.replica()
+        .row_cache()
+        .set_stream_settings(config.stream_settings);
+    node.replica()
+        .row_cache()
+        .set_compact_limits(config.compact_limits);
     node.coordinator
-        .notified
-        .set(Classes::of(&config.keyspace_events));
+        .publisher()
+        .set_classes(Classes::of(&config.keyspace_events));
 }
 
 /// The settings of the background throttle.

@@ -141,7 +141,7 @@ impl ScriptHost for FallbackHost<'_> {
             self.running.note_write();
         }
         if let Some(line) = server.pubsub.line_of_script(self.session.db, &call) {
-            self.calling.node.coordinator.show(&[line]);
+            self.calling.node.coordinator.publisher().show(&[line]);
         }
         let finished = self.perform(spec, args);
         self.wrote.append(&finished.wrote);

@@ -146,7 +146,9 @@ impl Server {
                         })
                     };
                     if spec.in_draft.is_some() {
-                        node.coordinator.start_step(task, session.mode, sweep)
+                        node.coordinator
+                            .multi_key()
+                            .start_step(task, session.mode, sweep)
                     } else {
                         sweep(task)
                     }

@@ -155,11 +155,15 @@ impl Host for Server {
     }
 
     fn publish(&self, news: News) -> usize {
-        self.node().coordinator.publish(news)
+        self.node().coordinator.publisher().publish(news)
     }
 
     fn receivers_elsewhere(&self, news: &News) -> usize {
-        self.current.load().coordinator.receivers_elsewhere(news)
+        self.current
+            .load()
+            .coordinator
+            .publisher()
+            .receivers_elsewhere(news)
     }
 
     fn config_get(&self, patterns: &[Bytes]) -> Vec<(String, String)> {

@@ -11,7 +11,7 @@ use crate::base::id::{Db, NodeId, Partition};
 use crate::cluster::{ClusterView, Membership, Subject};
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::dynamo::layout::{LayoutEdit, OfLayout};
-use crate::node::{LayoutError, Node, Wish};
+use crate::node::{LayoutError, LayoutRequest, Node};
 use crate::resp::Reply;
 use crate::ring::Layout;
 
@@ -24,7 +24,9 @@ pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, S
         OfLayout::Transfers => Ok(transfers(node)),
         OfLayout::Change(change, commits) => {
             let before = node.coordinator.view.load_full();
-            let done = node.layout.wish(&resolve_names(node, change)?, *commits);
+            let done = node
+                .layout
+                .stage_edit(&resolve_names(node, change)?, *commits);
             if let Some(RemovalLoss {
                 at_risk: at_risk @ 1..,
                 lost,
@@ -43,7 +45,7 @@ pub(super) fn answer_of_layout(node: &Node, asked: &OfLayout) -> Result<Reply, S
 }
 
 /// Resolves the node names of a layout edit to ids.
-fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<Wish, String> {
+fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<LayoutRequest, String> {
     let members = node.membership();
     let id = |called: &String| {
         let is = |id: &NodeId, name: &str| name == called || id.to_string() == *called;
@@ -55,24 +57,26 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<Wish, String> {
             .ok_or_else(|| format!("ERR there is no node {called}"))
     };
     Ok(match change {
-        LayoutEdit::Join { node, weight, zone } => Wish::Join {
+        LayoutEdit::Join { node, weight, zone } => LayoutRequest::Join {
             node: id(node)?,
             weight: *weight,
             zone: zone.clone(),
         },
-        LayoutEdit::Zone { node, zone } => Wish::Zone {
+        LayoutEdit::Zone { node, zone } => LayoutRequest::Zone {
             node: id(node)?,
             zone: zone.clone(),
         },
-        LayoutEdit::Leave(node) => Wish::Leave(id(node)?),
+        LayoutEdit::Leave(node) => LayoutRequest::Leave(id(node)?),
         LayoutEdit::Remove(nodes) => {
-            Wish::RemoveAll(nodes.iter().map(id).collect::<Result<_, _>>()?)
+            LayoutRequest::RemoveAll(nodes.iter().map(id).collect::<Result<_, _>>()?)
         }
-        LayoutEdit::Replace { gone, by } => Wish::Replace {
+        LayoutEdit::Replace { gone, by } => LayoutRequest::Replace {
             gone: id(gone)?,
             by: id(by)?,
         },
-        LayoutEdit::Replicas { replicas, db: None } => Wish::Replicas(replicas.unwrap_or_default()),
+        LayoutEdit::Replicas { replicas, db: None } => {
+            LayoutRequest::Replicas(replicas.unwrap_or_default())
+        }
         LayoutEdit::Replicas { db: Some(db), .. }
             if u16::from(db.0) >= node.options().databases =>
         {
@@ -81,7 +85,7 @@ fn resolve_names(node: &Node, change: &LayoutEdit) -> Result<Wish, String> {
         LayoutEdit::Replicas {
             replicas,
             db: Some(db),
-        } => Wish::ReplicasOf(*db, *replicas),
+        } => LayoutRequest::ReplicasOf(*db, *replicas),
     })
 }
 
@@ -360,10 +364,10 @@ impl Bytes {
 fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
     let id = match subject {
         Subject::Member(id) => id,
-        Subject::Replicas => return Reply::bulk(format!("REPLICAS {}", members.wished_replicas())),
+        Subject::Replicas => return Reply::bulk(format!("REPLICAS {}", members.staged_replicas())),
         Subject::ReplicasOf(Db(db)) => {
             let own = members
-                .wished_replicas_of(Db(db))
+                .staged_replicas_of(Db(db))
                 .map_or("-".into(), |replicas| replicas.to_string());
             return Reply::bulk(format!("REPLICAS {own} DB {db}"));
         }
@@ -379,7 +383,7 @@ fn staged(members: &Membership, view: &ClusterView, subject: Subject) -> Reply {
     {
         return Reply::bulk(format!("REMOVE {name}"));
     }
-    Reply::bulk(match members.wished_place(id) {
+    Reply::bulk(match members.staged_place(id) {
         Some(place) if members.place_of(id).is_none() => {
             format!("JOIN {name} WEIGHT {}", place.weight)
         }

@@ -67,15 +67,19 @@ fn fit(node: &Node, shares: &MemoryShares, for_clients: u64) {
     if resident() > shares.tight() {
         system::purge();
     }
-    let capacity = replica.cache_capacity();
-    let next = shares.next_rows(capacity, replica.cache_bytes(), resident() + for_clients);
+    let capacity = replica.row_cache().capacity();
+    let next = shares.next_rows(
+        capacity,
+        replica.row_cache().weight(),
+        resident() + for_clients,
+    );
     if next != capacity {
-        replica.set_cache_bytes(next);
+        replica.row_cache().resize(next);
     }
-    replica.spill_deadlines(shares.rows);
+    replica.reclaimer().spill_deadlines(shares.rows);
     if next == shares.min_rows && HEADROOM.is_tight() {
-        replica.shed();
-    } else if let Err(fault) = replica.relist() {
+        replica.reclaimer().shed();
+    } else if let Err(fault) = replica.reclaimer().relist() {
         tracing::debug!(%fault, "range tombstones were not listed");
     }
 }

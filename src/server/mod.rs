@@ -152,7 +152,11 @@ impl Server {
     ) -> Arc<Server> {
         let pubsub = Arc::new(PubSub::new(settings.clone()));
         cluster_settings::configure(&current.load(), &settings.config());
-        current.load().coordinator.set_audience(pubsub.clone());
+        current
+            .load()
+            .coordinator
+            .publisher()
+            .set_audience(pubsub.clone());
         let tracking = current.load().coordinator.tracking.table();
         let spikes = Arc::new(Spikes::default());
         spikes.set_threshold(settings.config().latency_threshold_ms);
@@ -204,7 +208,9 @@ impl Server {
     /// Serves what `node` has from now on.
     pub fn switch_to(self: &Arc<Self>, node: Arc<Node>) {
         cluster_settings::configure(&node, &self.settings.config());
-        node.coordinator.set_audience(self.pubsub.clone());
+        node.coordinator
+            .publisher()
+            .set_audience(self.pubsub.clone());
         self.register_with(&node);
         let (former, tracking) = (self.node(), node.coordinator.tracking.clone());
         self.current.replace(node);

@@ -116,7 +116,7 @@ fn known_of_itself(node: &Node, myself: bool) -> [(&'static str, Reply); 4] {
 }
 
 fn round_trip(node: &Node, id: NodeId) -> [(&'static str, Reply); 3] {
-    let pace = node.coordinator.peer_latencies.of(id);
+    let pace = node.coordinator.peer_latencies().of(id);
     let same = !node.gossip.disputed().contains(&id);
     [
         ("mean-us", micros(pace.mean())),
@@ -288,7 +288,7 @@ fn term_reply(node: &Node, view: &ClusterView, partition: Partition) -> Reply {
         ),
         (
             "settled",
-            Reply::Bool(node.coordinator.terms.is_authoritative(partition)),
+            Reply::Bool(node.coordinator.terms().is_authoritative(partition)),
         ),
         ("term", int(term.map_or(0, |term| term.number))),
         ("claimed-by", node_or_nil(view, term.map(|term| term.node))),

@@ -287,7 +287,7 @@ impl Audience for PubSub {
             .count()
     }
 
-    fn hear(&self, news: &News) -> usize {
+    fn deliver(&self, news: &News) -> usize {
         let register = self.register.read();
         if register.clients.is_empty() {
             return 0;
@@ -516,7 +516,7 @@ mod tests {
         }
 
         fn say(&self, channel: &'static str, message: &'static str) -> usize {
-            self.pubsub.hear(&News {
+            self.pubsub.deliver(&News {
                 shard: false,
                 channel: channel.into(),
                 message: message.into(),
@@ -594,7 +594,7 @@ mod tests {
             channel: "a".into(),
             message: "m".into(),
         };
-        assert_eq!(stage.pubsub.hear(&news), 1);
+        assert_eq!(stage.pubsub.deliver(&news), 1);
         assert_eq!(
             (
                 stage.received(1),

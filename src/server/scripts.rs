@@ -44,7 +44,10 @@ impl Server {
         args: Arguments,
         quorum: Quorum,
     ) -> Started {
-        let known = node.coordinator.known_script(&called.script);
+        let known = node
+            .coordinator
+            .script_catalog()
+            .known_script(&called.script);
         let (script, coordinator) = (called.script.clone(), node.coordinator.clone());
         let (server, node) = (self.clone(), node.clone());
         let calling = move |found| Calling {
@@ -61,7 +64,7 @@ impl Server {
             Err(None) => {
                 let session = session.clone();
                 Started::Later(Box::pin(async move {
-                    match coordinator.find_script(&script).await {
+                    match coordinator.script_catalog().find_script(&script).await {
                         Ok(found) => calling(found).run(session).await,
                         Err(refused) => refused.into(),
                     }
@@ -90,7 +93,12 @@ impl Server {
         else {
             return false;
         };
-        let found = node.coordinator.find_script(&called.script).await.ok();
+        let found = node
+            .coordinator
+            .script_catalog()
+            .find_script(&called.script)
+            .await
+            .ok();
         !found.is_some_and(|found| found.permissions.no_writes)
     }
 
@@ -102,7 +110,11 @@ impl Server {
         called: ScriptCall,
         args: &Arguments,
     ) -> Result<Arguments, Reply> {
-        let found = node.coordinator.find_script(&called.script).await?;
+        let found = node
+            .coordinator
+            .script_catalog()
+            .find_script(&called.script)
+            .await?;
         let (server, node, args) = (self.clone(), node.clone(), args.clone());
         let calling = Calling {
             server,
@@ -157,7 +169,7 @@ impl Calling {
                 Reply::error(format!("ERR key is longer than {MAX_KEY_BYTES} bytes")).into(),
             );
         }
-        let takes_steps = self.node.coordinator.takes_steps(self.quorum);
+        let takes_steps = self.node.coordinator.multi_key().takes_steps(self.quorum);
         if takes_steps && (!self.keys().is_empty() || self.node.coordinator.view.load().is_alone())
         {
             let place = self.keys().first().cloned();
@@ -221,8 +233,8 @@ impl Calling {
         let coordinator = &self.node.coordinator;
         let given = self.args.get(2..).unwrap_or_default();
         coordinator
-            .scripts
-            .running
+            .scripts()
+            .running()
             .begin(&coordinator.env, name, given, function.is_some())
     }
 
@@ -250,6 +262,7 @@ impl Calling {
         let started = self
             .node
             .coordinator
+            .multi_key()
             .start_step(task, session.mode, needs_more);
         self.unless_it_wants_more(session, started)
     }

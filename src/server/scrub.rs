@@ -116,7 +116,11 @@ impl Scrubs {
             } else if damaged.is_empty() || last.elapsed() < pause {
                 continue;
             }
-            let repaired = node.coordinator.check_values(ValueScope::Damaged).await;
+            let repaired = node
+                .coordinator
+                .value_scrubber()
+                .check_values(ValueScope::Damaged)
+                .await;
             self.state.lock().unrepaired = repaired.unwrap_or_else(|fault| {
                 tracing::debug!(%fault, "damaged values were not repaired");
                 damaged
@@ -143,7 +147,10 @@ impl Scrubs {
             // Values are found through the tables, and are replaced with them.
             return Ok(());
         }
-        node.coordinator.check_values(ValueScope::All).await?;
+        node.coordinator
+            .value_scrubber()
+            .check_values(ValueScope::All)
+            .await?;
         // The repair loop now looks at the register once more, and takes out what was replaced.
         self.state.lock().unrepaired.clear();
         Ok(())
@@ -164,7 +171,7 @@ impl Scrubs {
             // The files of a failed store may be on their way aside.
             node.replica().intake().check_sound()?;
             match step {
-                Some(Ok(bytes)) => node.coordinator.note_scrubbed(bytes).await,
+                Some(Ok(bytes)) => node.coordinator.value_scrubber().note_scrubbed(bytes).await,
                 Some(Err(bad)) if bad.is_damaged() => {
                     let part = DamagedPart::File(bad.path.clone());
                     unconfirmed.remove(&part);

@@ -94,6 +94,7 @@ impl Sentinel {
         self.current
             .get()
             .coordinator
+            .writer()
             .reaches_a_write_quorum()
             .then_some(member)
     }

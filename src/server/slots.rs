@@ -71,7 +71,7 @@ impl Slots {
     /// Wakes the clients that asked for notices whenever slots move.
     pub async fn watch_slots(self: Arc<Self>) {
         loop {
-            let moved = self.current.get().coordinator.slots_moved.clone();
+            let moved = self.current.get().coordinator.slots_moved().clone();
             let _ = timeout(CHECK_INTERVAL, moved.notified()).await;
             if self.note(&self.current.get()) {
                 let wants_notices = |session: &Session| {

@@ -36,7 +36,7 @@ use crate::commands::core::session::{DEFAULT_USER, Subscription};
 use crate::config::{self, Config, Settings};
 use crate::metrics;
 use crate::node::CurrentNode;
-use crate::peer::{Request, Response};
+use crate::peer::{ClientRequest, Request, Response};
 use crate::replication::{Finished, Started};
 use crate::resp::Reply;
 use crate::storage::{Change, Durability, Space, Store, StoreError, Ticket};
@@ -254,10 +254,10 @@ impl Accounts {
         if records.is_empty() {
             return stored.map(drop);
         }
-        let request = Request::Users {
+        let request = Request::Client(ClientRequest::Users {
             records,
             digest: None,
-        };
+        });
         join_all(
             live_peers(&self.current)
                 .into_iter()
@@ -281,10 +281,10 @@ impl Accounts {
     }
 
     async fn compare_users(self: Arc<Self>, peer: NodeId) {
-        let request = Request::Users {
+        let request = Request::Client(ClientRequest::Users {
             records: Vec::new(),
             digest: Some(self.users.digest()),
-        };
+        });
         if self
             .ask_about_users(peer, &request)
             .await
@@ -292,10 +292,10 @@ impl Accounts {
         {
             self.ask_about_users(
                 peer,
-                &Request::Users {
+                &Request::Client(ClientRequest::Users {
                     records: self.users.records(),
                     digest: None,
-                },
+                }),
             )
             .await;
         }

@@ -101,6 +101,7 @@ pub fn given_back(world: &World) -> Result<(), String> {
             ));
         }
         if let Some(region) = replica
+            .reclaimer()
             .regions_outside(|region| view.owns_region(region))
             .first()
         {
@@ -144,7 +145,7 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .find(|node| coordinators.contains(&Some(node.me)))
             .filter(|_| nodes.len() > 1)
-            && !node.coordinator.terms.is_authoritative(partition)
+            && !node.coordinator.terms().is_authoritative(partition)
         {
             return Err(format!(
                 "{} coordinates {partition:?} and has not settled in it",
@@ -163,7 +164,7 @@ pub fn agree(world: &World) -> Result<(), String> {
             .iter()
             .filter(|node| coordinators.contains(&Some(node.me)));
         let foreign = |node: &&Arc<Node>| {
-            node.coordinator.terms.is_authoritative(partition)
+            node.coordinator.terms().is_authoritative(partition)
                 && node.replica().terms().latest(partition).node != node.me
         };
         if let Some(node) = settled.filter(|_| nodes.len() > 1).find(foreign) {
@@ -298,6 +299,7 @@ fn not_listed(
                     key,
                     owner
                         .replica()
+                        .reader()
                         .cell(region, &row)
                         .map_err(|fault| fault.to_string())?,
                 ));
@@ -359,7 +361,9 @@ fn held_by(replica: &Replica, region: Region) -> Result<Held, String> {
         siblings,
         ..
     } = replica.tally(region);
-    let digests = replica.digests(u16::from(region.db.0) + 1, region.partition);
+    let digests = replica
+        .anti_entropy()
+        .digests(u16::from(region.db.0) + 1, region.partition);
     let (root, clock) = digests
         .iter()
         .find(|(at, ..)| *at == region)

@@ -26,8 +26,8 @@ use crate::base::id::{Db, Region};
 use crate::base::kind::{Kind, Tag};
 use crate::commands::elements::member_of;
 use crate::commands::stream::fields;
-use crate::model::look::PAGE;
-use crate::model::{Element, Fault, Look, Span, Visible};
+use crate::model::key_reader::PAGE;
+use crate::model::{Element, Fault, KeyReader, Span, Visible};
 use crate::node::Node;
 use crate::resp::Reply;
 

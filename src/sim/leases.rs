@@ -17,7 +17,7 @@ use crate::peer::Leased;
 pub fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), String> {
     let lacks = |at: &usize| {
         world.node(*at).is_some_and(|(node, _)| {
-            node.coordinator.leases.hold(region) && !node.replica().clock(region).contains(dot)
+            node.coordinator.leases().hold(region) && !node.replica().clock(region).contains(dot)
         })
     };
     match (0..world.len()).find(lacks) {
@@ -31,7 +31,7 @@ pub fn holders_have(world: &World, region: Region, dot: Dot) -> Result<(), Strin
 /// What a node does under [`Plant::LeaseKeptOverLayouts`](super::Plant): from the first change of layout on it keeps its
 /// leases, though no owner stands by them any more.
 pub(super) async fn keep_over_layouts(node: Arc<Node>) {
-    let (leases, view) = (&node.coordinator.leases, &node.coordinator.view);
+    let (leases, view) = (node.coordinator.leases(), &node.coordinator.view);
     let ms = node.options().peer_timeout.as_millis() as u64 / 4;
     let pause = Duration::from_millis(ms / 2);
     while !view.load().epoch.is_changing() {

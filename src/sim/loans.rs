@@ -14,7 +14,7 @@ use crate::replication::large::Versions;
 
 /// Shows the oracle the delta of a request that leaves a node, if it has one.
 pub(super) fn show_delta(oracle: &Mutex<Oracle>, at_ms: u64, node: &Node, request: &Request) {
-    let transfers = &node.coordinator.transfers;
+    let transfers = node.coordinator.transfers();
     if let Request::Delta(DeltaRequest::Changes(batch)) = request {
         let show = |change| show_delta(oracle, at_ms, node, &change);
         return batch.changes().for_each(show);

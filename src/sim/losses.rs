@@ -118,7 +118,7 @@ impl World {
 
 impl Known {
     fn of(replica: &Replica, region: Region) -> Option<Known> {
-        let (snapshot, _) = replica.snapshot(region).ok()?;
+        let (snapshot, _) = replica.anti_entropy().snapshot(region).ok()?;
         let mut seen = snapshot.clock;
         let clear = snapshot.clear.unwrap_or_default();
         let Partition(at) = region.partition;
@@ -133,7 +133,7 @@ impl Known {
             .ok()?;
         let cells = rows
             .into_iter()
-            .filter_map(|(row, _)| replica.cell(region, &row).ok());
+            .filter_map(|(row, _)| replica.reader().cell(region, &row).ok());
         let live = cells
             .flat_map(|cell| cell.dots().collect::<Vec<_>>())
             .filter(|dot| !clear.contains(*dot))

@@ -315,6 +315,7 @@ impl Plant {
             }
             (Plant::AmnesiaIgnored, Request::Sync(SyncRequest::Row { region, row, dots })) => node
                 .replica()
+                .anti_entropy()
                 .answer(*region, row, dots)
                 .ok()
                 .map(Response::Row),
@@ -397,18 +398,22 @@ impl Plant {
                 Request::Sync(SyncRequest::Snapshot(region)),
                 Response::Snapshot(snapshot),
             ) => {
-                let own = asker.replica().incarnation(*region);
+                let own = asker.replica().anti_entropy().incarnation(*region);
                 // If it fails the bug has no effect, this once.
-                let _ = asker
-                    .replica()
-                    .join(*region, snapshot, own, snapshot.incarnation);
+                let _ = asker.replica().anti_entropy().join(
+                    *region,
+                    snapshot,
+                    own,
+                    snapshot.incarnation,
+                );
             }
             (
                 Plant::ClockAfterTrees,
                 Request::Sync(SyncRequest::Snapshot(region)),
                 Response::Snapshot(snapshot),
             ) => {
-                if let Some(Ok((later, _))) = answerer.map(|node| node.replica().snapshot(*region))
+                if let Some(Ok((later, _))) =
+                    answerer.map(|node| node.replica().anti_entropy().snapshot(*region))
                 {
                     snapshot.clock = later.clock;
                 }
@@ -418,7 +423,7 @@ impl Plant {
                 Request::Sync(SyncRequest::Snapshot(region)),
                 Response::Snapshot(snapshot),
             ) => {
-                snapshot.branches = asker.replica().branches(*region);
+                snapshot.branches = asker.replica().anti_entropy().branches(*region);
             }
             (Plant::FewerOwnersUncompared, _, Response::Roots { regions, .. }) => {
                 let view = asker.coordinator.view.load();
@@ -677,9 +682,14 @@ pub async fn reap_unasked(node: Arc<Node>) {
             .regions()
             .filter(|region| view.coordinator(region.partition) == Some(node.me))
         {
-            for expired in replica.expired(region, now, 100).unwrap_or_default() {
-                let _ =
-                    coordinator.reap_key(region, now, |draft| draft.reap(&expired.key, |_| false));
+            for expired in replica
+                .reclaimer()
+                .expired(region, now, 100)
+                .unwrap_or_default()
+            {
+                let _ = coordinator
+                    .reaper()
+                    .reap_key(region, now, |draft| draft.reap(&expired.key, |_| false));
             }
         }
     }
@@ -743,12 +753,15 @@ fn forget_what_moves(node: &Arc<Node>) {
     };
     for region in node
         .replica()
+        .reclaimer()
         .regions_outside(|region| change.next.owners_of(region).contains(&node.me))
     {
         // If it fails the bug has no effect, this once.
-        let _ = node
-            .replica()
-            .forget_region(region, node.replica().digest(region), || false);
+        let _ = node.replica().reclaimer().forget_region(
+            region,
+            node.replica().reclaimer().digest(region),
+            || false,
+        );
     }
 }
 

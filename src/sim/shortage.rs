@@ -1,6 +1,6 @@
 //! Memory that runs short, so that seeds meet the refusals of `maxmemory`.
 //!
-//! The nodes ask the real [headroom](crate::base::headroom), whose gauge is simulated: for each moment the seed decides
+//! The nodes ask the real [headroom](crate::memory), whose gauge is simulated: for each moment the seed decides
 //! whether memory is exhausted. So a command may be refused while it reads, commits or travels. The allocator plays no part, and
 //! each thread has its own headroom, so one seed is still one run.
 //!
@@ -14,10 +14,9 @@ use tokio::time::Instant;
 
 use super::clients::SimClient;
 use super::history::{Deed, SimKey};
-use crate::base::budget::NO_MEMORY;
-use crate::base::headroom::{HEADROOM, Headroom, MemoryGauge, STEP};
 use crate::base::id::Db;
 use crate::base::rng::Rng;
+use crate::memory::{HEADROOM, Headroom, MemoryGauge, NO_MEMORY, STEP};
 use crate::resp::Reply;
 
 /// So high that the claims of small runs do not add up to it.

@@ -283,7 +283,7 @@ impl World {
         node.coordinator.throttle.set_rules(rules);
         if self.config.unbatched {
             node.coordinator.disable_batches();
-            node.coordinator.leases.set_on(false);
+            node.coordinator.leases().set_on(false);
         }
         running.up = Some((node.clone(), env.clone()));
         if self.plant == Some(Plant::ReapedUnasked) {
@@ -334,7 +334,7 @@ impl World {
         env.end();
         node.stop();
         self.net.down(machine.id);
-        let missed = node.replica().missed();
+        let missed = node.replica().anti_entropy().missed();
         if missed > 0 && self.plant.is_none() {
             self.oracle.lock().violate(format!(
                 "node {at} was not brought {missed} rows that a peer had"
@@ -541,7 +541,7 @@ impl World {
                 .ring
                 .partitions()
                 .iter()
-                .filter(|at| view.owns(*at) && !node.coordinator.terms.is_caught_up(*at));
+                .filter(|at| view.owns(*at) && !node.coordinator.terms().is_caught_up(*at));
             let away: Vec<NodeId> = away.collect();
             let behind: Vec<Partition> = behind.collect();
             let health = node.health();

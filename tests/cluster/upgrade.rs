@@ -17,7 +17,7 @@ use redynamo::cluster::{Health, IDENTITY, Member, MemberState, Membership, Outlo
 use redynamo::node::MEMBERSHIP_KEY;
 use redynamo::peer::frame::{Frame, put_frame, take_frame};
 use redynamo::peer::handshake::{HandshakeStep, Hello, LinkSecret, Prover, VERSION};
-use redynamo::peer::{PeerRefusal, Request, Response};
+use redynamo::peer::{ClusterRequest, DeltaRequest, PeerRefusal, Request, Response};
 use redynamo::resp::Reply;
 use redynamo::storage::{Change, DiskOptions, DiskStore, Durability, Space, Store};
 
@@ -214,7 +214,7 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
         while let Some(Frame { id, body }) = line.hear() {
             let response = match Request::read(body.clone()).unwrap() {
                 // It coordinates nothing.
-                Request::Ping { digest, .. } => Response::Pong {
+                Request::Cluster(ClusterRequest::Ping { digest, .. }) => Response::Pong {
                     digest,
                     health: Health {
                         ready: false,
@@ -225,15 +225,15 @@ fn serve(listener: &TcpListener, membership: &Membership, told: &Sender<Bytes>) 
                     outlook: Outlook::default(),
                     leased: None,
                 },
-                Request::Describe => description(OTHER),
-                Request::Members(members) => Response::Members(members),
-                Request::Apply { delta, .. } if delta.region.db == Db(0) => {
+                Request::Cluster(ClusterRequest::Describe) => description(OTHER),
+                Request::Cluster(ClusterRequest::Members(members)) => Response::Members(members),
+                Request::Delta(DeltaRequest::Apply { delta, .. }) if delta.region.db == Db(0) => {
                     if told.send(body).is_err() {
                         return;
                     }
                     Response::Done
                 }
-                Request::Apply { .. } => Response::Done,
+                Request::Delta(DeltaRequest::Apply { .. }) => Response::Done,
                 _ => Response::Refused(PeerRefusal::failed("not played here")),
             };
             let mut out = BytesMut::new();
@@ -288,7 +288,9 @@ fn nodes_of_the_versions_before_and_after_are_admitted_and_sent_whole_deltas() {
         more: b"more",
     };
     for program in [V0_2_0, next] {
-        let Ok(Request::Apply { delta, .. }) = Request::read(told_to(&program)) else {
+        let Ok(Request::Delta(DeltaRequest::Apply { delta, .. })) =
+            Request::read(told_to(&program))
+        else {
             panic!("a delta")
         };
         assert!(delta.first.is_some(), "the key was written twice");
@@ -301,7 +303,10 @@ fn a_link_with_a_node_of_0_2_0_is_made_only_to_the_member_that_was_dialled() {
     let (node, listener, membership) = joined_by(&V0_2_0, dir.path());
     let mut line = welcome(&listener, &membership);
     let Frame { id, body } = line.hear().unwrap();
-    assert!(matches!(Request::read(body), Ok(Request::Describe)));
+    assert!(matches!(
+        Request::read(body),
+        Ok(Request::Cluster(ClusterRequest::Describe))
+    ));
     let mut out = BytesMut::new();
     description(NodeId(8)).put(&mut out);
     line.say(id, &out);

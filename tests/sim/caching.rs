@@ -22,7 +22,7 @@ use redynamo::commands::resolve;
 use redynamo::env::{CallError, Env};
 use redynamo::lua::Program;
 use redynamo::node::NodeOptions;
-use redynamo::peer::{Request, Response};
+use redynamo::peer::{ClientRequest, Request, Response};
 use redynamo::replication::scripts::{read_keys, script};
 use redynamo::replication::tracking::{HoldBack, Invalidation, TrackingTable};
 use redynamo::replication::{Coordinator, Task};
@@ -174,7 +174,7 @@ fn spoil_polls(world: &World, bug: Option<Bug>, fail_from: Option<Instant>) {
     let last_pages = Arc::new(Mutex::new(BTreeMap::new()));
     *world.net.interceptor.lock() = Some(Arc::new(move |ends, request, send| {
         let (call, last_pages) = (send(&request), last_pages.clone());
-        if !matches!(request, Request::KeyLog(_)) {
+        if !matches!(request, Request::Client(ClientRequest::KeyLog(_))) {
             return call;
         }
         let spoiled = async move {
@@ -352,11 +352,12 @@ impl Client {
         );
         script::list_reads(&mut task);
         let coordinator = self.coordinator.clone();
-        let started = self
-            .coordinator
-            .start_step(task, ClientMode::Standalone, move |task| {
-                coordinator.start(task)
-            });
+        let started =
+            self.coordinator
+                .multi_key()
+                .start_step(task, ClientMode::Standalone, move |task| {
+                    coordinator.start(task)
+                });
         let result = self
             .coordinator
             .finish(started)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::{Delta, Fault, Ttl};
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::replication::repair::throttle::Rules;
 use redynamo::resp::Reply;
 use redynamo::sim::World;
@@ -86,7 +86,7 @@ fn who_takes_over_catches_up_in_many_partitions_side_by_side_whatever_is_left_to
             mine.len() > before[at - 1].len()
                 && mine
                     .iter()
-                    .all(|partition| node.coordinator.terms.is_authoritative(*partition))
+                    .all(|partition| node.coordinator.terms().is_authoritative(*partition))
         };
         while !(is_authoritative(1) && is_authoritative(2)) {
             assert!(began.elapsed() < Duration::from_secs(300), "not settled");
@@ -139,13 +139,19 @@ fn who_coordinates_for_the_only_owner_hears_it_whatever_w_is() {
         for partition in world.config.partitions.iter() {
             let owner = world.owners(partition)[0];
             let hears = |at: usize| {
-                world.node(at).unwrap().0.coordinator.terms.others_to_hear(
-                    Region {
-                        db: Db(0),
-                        partition,
-                    },
-                    2,
-                )
+                world
+                    .node(at)
+                    .unwrap()
+                    .0
+                    .coordinator
+                    .terms()
+                    .others_to_read(
+                        Region {
+                            db: Db(0),
+                            partition,
+                        },
+                        2,
+                    )
             };
             assert_eq!((hears(owner), hears(1 - owner)), (0, 1), "{partition:?}");
         }
@@ -207,12 +213,18 @@ fn a_node_whose_disk_is_older_than_the_layout_counts_only_when_it_has_been_told_
         let world = started(config(3, 2, 8), 1).await;
         assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
         for weight in [0, 1] {
-            let wish = Wish::Join {
+            let wish = LayoutRequest::Join {
                 node: world.id(2),
                 weight: Some(weight),
                 zone: None,
             };
-            world.node(0).unwrap().0.layout.wish(&wish, true).unwrap();
+            world
+                .node(0)
+                .unwrap()
+                .0
+                .layout
+                .stage_edit(&wish, true)
+                .unwrap();
             world.rests(Duration::from_secs(60)).await.unwrap();
             if weight == 0 {
                 world.remember_disk(2);
@@ -239,8 +251,13 @@ fn an_emptied_node_whose_other_owners_were_removed_counts_only_when_it_has_heard
         [emptied, witness]
             .into_iter()
             .for_each(|other| cluster.part(other, stand_in, Some(Cut::Refuse)));
-        let removal = Wish::Remove(world.id(cluster.order[removed]));
-        while cluster.node(witness).layout.wish(&removal, true).is_err() {
+        let removal = LayoutRequest::Remove(world.id(cluster.order[removed]));
+        while cluster
+            .node(witness)
+            .layout
+            .stage_edit(&removal, true)
+            .is_err()
+        {
             sleep(Duration::from_millis(10)).await;
         }
         world.crash(cluster.order[emptied], Crash::Wipe);

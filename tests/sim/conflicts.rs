@@ -39,7 +39,13 @@ fn a_successor_is_told_of_a_large_write_until_its_conflict_is_resolved() {
         let reply = loop {
             match timeout(Duration::from_millis(1), &mut asked).await {
                 Ok(reply) => break reply,
-                Err(_) => told.push(first.coordinator.terms.with_slow_writes(&[partition]).len()),
+                Err(_) => told.push(
+                    first
+                        .coordinator
+                        .terms()
+                        .with_slow_writes(&[partition])
+                        .len(),
+                ),
             }
         };
         assert_eq!(reply, bulk("unseen"));

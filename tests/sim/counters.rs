@@ -78,7 +78,12 @@ fn what_one_side_counts_while_the_other_ends_a_large_hash_counts_and_what_was_re
             };
             (0..3).for_each(|at| {
                 assert!(
-                    cluster.node(at).replica().ended(region).is_empty(),
+                    cluster
+                        .node(at)
+                        .replica()
+                        .reclaimer()
+                        .ended(region)
+                        .is_empty(),
                     "seed {seed}, {at}"
                 )
             });

@@ -38,7 +38,7 @@ fn answer_when_deposed(strict: bool, words: &str) -> (Reply, Reply) {
         new.replica()
             .update(Region { db, partition }, now, set, Some(send))
             .unwrap();
-        assert!(old.coordinator.terms.is_authoritative(partition));
+        assert!(old.coordinator.terms().is_authoritative(partition));
         let answer = cluster.ask(0, SLOPPY, words).await;
         let after = cluster.ask(0, SLOPPY, "GET new").await;
         cluster.world.end();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redynamo::base::id::Db;
 use redynamo::config::StrictDatabases;
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::sim::clients::ask;
 use redynamo::sim::net::Cut;
@@ -163,7 +163,7 @@ fn a_key_stays_that_was_persisted_by_a_node_that_is_cut_off_and_one_that_was_rem
         cluster
             .node(0)
             .layout
-            .wish(&Wish::Remove(removed), true)
+            .stage_edit(&LayoutRequest::Remove(removed), true)
             .unwrap();
         sleep(Duration::from_secs(20)).await;
         cluster.part(0, 1, None);

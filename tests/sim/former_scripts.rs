@@ -6,7 +6,9 @@ use redynamo::base::codec::Reader;
 use redynamo::base::id::Db;
 use redynamo::commands::core::outcome::{CommandOutcome, Uncertainty};
 use redynamo::commands::core::session::Quorum;
-use redynamo::peer::{FailoverLog, FailoverUpdate, IdempotencyId, Request, Response};
+use redynamo::peer::{
+    CommandRequest, DeltaRequest, FailoverLog, FailoverUpdate, IdempotencyId, Request, Response,
+};
 use redynamo::resp::Reply;
 use redynamo::sim::net::PendingCall;
 
@@ -14,7 +16,7 @@ use super::scenarios::{coordinated_by, send, started, unfenced};
 use super::simulate;
 
 fn increment(key: &str, again: bool) -> Request {
-    Request::Execute {
+    Request::Command(CommandRequest::Execute {
         step: Default::default(),
         hops: 1,
         db: Db(0),
@@ -22,7 +24,7 @@ fn increment(key: &str, again: bool) -> Request {
         args: vec!["INCR".into(), key.to_owned().into()],
         idempotency_id: Some(IdempotencyId { number: 7, again }),
         until_ms: None,
-    }
+    })
 }
 
 fn is_unknown(reply: &Reply) -> bool {
@@ -43,7 +45,10 @@ fn a_resent_write_is_unknown_at_every_node_and_is_not_repeated() {
         };
         ask(0, increment(&key, false)).await;
         for at in 0..3 {
-            for request in [increment(&key, true), Request::IdempotencyId(7)] {
+            for request in [
+                increment(&key, true),
+                Request::Command(CommandRequest::IdempotencyId(7)),
+            ] {
                 let answer = ask(at, request).await;
                 assert!(
                     matches!(&answer, Response::Reply { reply, .. } if is_unknown(reply)),
@@ -64,7 +69,12 @@ fn a_node_is_no_standby_and_runs_no_script_that_has_one() {
     simulate(async {
         let world = started(unfenced(2, 2, 8), 1).await;
         let node = world.node(0).unwrap().0;
-        let ask = |update| node.answer(world.id(1), Request::FailoverLog(update));
+        let ask = |update| {
+            node.answer(
+                world.id(1),
+                Request::Command(CommandRequest::FailoverLog(update)),
+            )
+        };
         let log = FailoverLog {
             number: 7,
             db: Db(0),
@@ -99,7 +109,7 @@ fn the_id_of_a_write_reaches_its_replicas_also_over_a_second_hop() {
         let seen = tags.clone();
         let intercept = move |_, request: Request, send: &dyn Fn(&Request) -> PendingCall| {
             let changes = match &request {
-                Request::Changes(batch) => batch.changes().collect(),
+                Request::Delta(DeltaRequest::Changes(batch)) => batch.changes().collect(),
                 other => vec![other.clone()],
             };
             let tags = changes.iter().filter_map(|it| it.delta()?.answered.clone());

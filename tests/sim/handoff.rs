@@ -6,7 +6,7 @@ use std::time::Duration;
 use redynamo::base::id::{Db, Partition, Region};
 use redynamo::model::Delta;
 use redynamo::node::Node;
-use redynamo::peer::{Request, Response};
+use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::resp::Reply;
 use redynamo::sim::config::Weather;
 use redynamo::sim::net::Cut;
@@ -45,6 +45,7 @@ fn outside(world: &World) -> usize {
         let node = node(world, at);
         let view = node.coordinator.view.load_full();
         node.replica()
+            .reclaimer()
             .regions_outside(|region| view.owns_region(region))
             .len()
     };
@@ -305,10 +306,10 @@ fn a_region_is_given_back_however_long_its_owners_take_to_pull_it() {
         });
 
         // This owner lacks nothing, so no later pull is faster.
-        let pull = Request::Pull(Region {
+        let pull = Request::Sync(SyncRequest::Pull(Region {
             db: Db(0),
             partition: Partition(0),
-        });
+        }));
         let began = Instant::now();
         let pulled = cluster.node(0).answer(cluster.node(3).me, pull).await;
         let took = began.elapsed();

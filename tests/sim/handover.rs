@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::sim::World;
 use redynamo::sim::clients::{Asking, ask_as};
@@ -31,7 +31,7 @@ async fn append(world: Arc<World>, at: usize) -> Reply {
 /// Drains the coordinator again and again. The one before it comes back, still holding an old row.
 async fn hand_over(world: Arc<World>) {
     let layout = || world.node(0).unwrap().0.layout.clone();
-    let weigh = |at, weight| Wish::Join {
+    let weigh = |at, weight| LayoutRequest::Join {
         node: world.id(at),
         weight: Some(weight),
         zone: None,
@@ -41,9 +41,9 @@ async fn hand_over(world: Arc<World>) {
         sleep(Duration::from_millis(30)).await;
         let coordinator = world.owners(Partition(0))[0];
         if let Some(former) = drained.replace(coordinator) {
-            layout().wish(&weigh(former, 1), false).unwrap();
+            layout().stage_edit(&weigh(former, 1), false).unwrap();
         }
-        layout().wish(&weigh(coordinator, 0), false).unwrap();
+        layout().stage_edit(&weigh(coordinator, 0), false).unwrap();
         layout().commit(&[]).unwrap();
         world.rests(Duration::from_secs(60)).await.unwrap();
         assert_ne!(world.owners(Partition(0))[0], coordinator);
@@ -96,7 +96,10 @@ fn a_flush_that_reaches_a_former_coordinator_is_passed_on_and_deposes_nobody() {
         for &other in &world.owners(partition)[1..] {
             assert_eq!(send(&world, 0, "SET k v").await, Reply::ok());
             let other = world.node(other).unwrap().0.coordinator.clone();
-            let cleared = other.clear_here(&[Region { db, partition }], None).await;
+            let cleared = other
+                .clearer()
+                .clear_here(&[Region { db, partition }], None)
+                .await;
             assert_eq!(cleared.map(|dots| dots.len()), Ok(1));
             assert_eq!(send(&world, 0, "GET k").await, Reply::Nil);
             assert_eq!(term(), before);

@@ -11,7 +11,10 @@ use parking_lot::Mutex;
 use redynamo::base::id::{Db, NodeId, Region};
 use redynamo::causality::Clock;
 use redynamo::env::CallError;
-use redynamo::peer::{Action, PartState, Request, Response, StepRequest, StepResponse};
+use redynamo::peer::{
+    Action, CommandRequest, PartState, Request, Response, StepRequest, StepResponse, SyncRequest,
+    TermRequest,
+};
 use redynamo::resp::Reply;
 use redynamo::sim::net::PendingCall;
 use redynamo::sim::world::Crash;
@@ -69,10 +72,12 @@ impl Bug {
     /// Changes a request, or answers it without sending it.
     fn on_request(self, request: &mut Request) -> Option<Response> {
         match (self, request) {
-            (Bug::TermNotConfirmed, Request::Claim(terms)) => {
+            (Bug::TermNotConfirmed, Request::Term(TermRequest::Claim(terms))) => {
                 return Some(Response::Terms(terms.clone()));
             }
-            (Bug::AttemptUnderAnyTerm, Request::Execute { step, .. }) => step.attempt = None,
+            (Bug::AttemptUnderAnyTerm, Request::Command(CommandRequest::Execute { step, .. })) => {
+                step.attempt = None
+            }
             (_, Request::Step(step)) => match (self, &mut **step) {
                 (Bug::IntentNotStored, StepRequest::Accept { .. })
                 | (Bug::FenceNotStored, StepRequest::Fence { .. })
@@ -170,7 +175,7 @@ impl Rig {
     ) {
         self.network(move |to, request| match request {
             Request::Step(step) if is_meant(to, step) => transit,
-            Request::Roots(_) => Transit::Swallowed,
+            Request::Sync(SyncRequest::Roots(_)) => Transit::Swallowed,
             _ => Transit::Delivered,
         });
     }
@@ -388,7 +393,9 @@ fn a_forwarded_write_whose_reply_is_lost_is_done_once_and_answered() {
         assert_eq!(rig.say(sender, "SET n 0").await, Reply::ok());
         let is_first = AtomicBool::new(true);
         rig.network(move |_, request| match request {
-            Request::Execute { .. } if is_first.swap(false, Ordering::SeqCst) => {
+            Request::Command(CommandRequest::Execute { .. })
+                if is_first.swap(false, Ordering::SeqCst) =>
+            {
                 Transit::Unanswered
             }
             _ => Transit::Delivered,
@@ -402,7 +409,7 @@ async fn arrives_after_its_repetition(rig: &Rig) -> bool {
     let delayed = Arc::new(Mutex::new(None));
     let kept = delayed.clone();
     rig.network(move |_, request| match (request, &mut *kept.lock()) {
-        (Request::Execute { .. }, kept @ None) => {
+        (Request::Command(CommandRequest::Execute { .. }), kept @ None) => {
             *kept = Some(request.clone());
             Transit::Failed
         }

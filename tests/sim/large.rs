@@ -8,7 +8,7 @@ use redynamo::base::id::Db;
 use redynamo::commands::core::session::Quorum;
 use redynamo::commands::resolve;
 use redynamo::model::TextSizes;
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::replication::Task;
 use redynamo::resp::{Arguments, Reply};
 use redynamo::sim::config::Weather;
@@ -113,12 +113,12 @@ fn a_large_write_is_acknowledged_while_its_partition_gets_another_coordinator() 
         while node.replica().tally(region).keys == 0 {
             sleep(Duration::from_millis(10)).await;
         }
-        let wish = Wish::Join {
+        let wish = LayoutRequest::Join {
             node: world.id(1),
             weight: Some(0),
             zone: None,
         };
-        node.layout.wish(&wish, true).unwrap();
+        node.layout.stage_edit(&wish, true).unwrap();
         while !large.is_finished() {
             let told = send(&world, 2, &format!("INCR {small}")).await;
             assert!(!told.is_error(), "{told:?}");
@@ -218,7 +218,12 @@ fn nobody_waits_for_a_large_write_that_was_deposed() {
         let (world, key, _) = slow_cluster_of(unfenced(3, 3, 8), 0).await;
         let coordinator = world.node(1).unwrap().0.coordinator.clone();
         let partition = coordinator.region_of(Db(0), key.as_bytes()).partition;
-        let is_waited_for = || !coordinator.terms.with_slow_writes(&[partition]).is_empty();
+        let is_waited_for = || {
+            !coordinator
+                .terms()
+                .with_slow_writes(&[partition])
+                .is_empty()
+        };
         let latest = |at: usize| {
             world
                 .node(at)
@@ -254,7 +259,10 @@ fn a_large_write_is_acknowledged_while_the_node_that_it_was_sent_to_leaves() {
             assert_eq!(send(&world, 1, &format!("SET {own} a")).await, Reply::ok());
         }
         let (leaving, node) = (world.node(0).unwrap().0, world.id(0));
-        leaving.layout.wish(&Wish::Leave(node), true).unwrap();
+        leaving
+            .layout
+            .stage_edit(&LayoutRequest::Leave(node), true)
+            .unwrap();
         // From then on no change of layout waits for its commands.
         let has_handed_over = || {
             let view = leaving.coordinator.view.load();

@@ -8,7 +8,7 @@ use redynamo::base::id::{Db, Partition, Region};
 use redynamo::base::rng::Rng;
 use redynamo::cluster::{Membership, Subject};
 use redynamo::config::StrictDatabases;
-use redynamo::node::{Node, Wish};
+use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
 use redynamo::ring::Partitions;
 use redynamo::sim::config::Weather;
@@ -169,7 +169,7 @@ fn a_cluster_grows_from_one_node_to_five_and_back_to_three_and_nobody_notices() 
         for leaving in [1, 3] {
             node(&world, 2)
                 .layout
-                .wish(&Wish::Leave(world.id(leaving)), false)
+                .stage_edit(&LayoutRequest::Leave(world.id(leaving)), false)
                 .unwrap();
         }
         node(&world, 4).layout.commit(&[]).unwrap_err();
@@ -224,14 +224,20 @@ fn of_two_plans_at_once_one_comes_true_and_the_other_stays_staged() {
         let world = started(with_spares(4, 0), 2).await;
         write(&world, 1).await;
         sleep(Duration::from_secs(2)).await;
-        let wish = |at: usize, weight| Wish::Join {
+        let wish = |at: usize, weight| LayoutRequest::Join {
             node: world.id(at),
             weight: Some(weight),
             zone: None,
         };
         // Neither has heard of the other's.
-        node(&world, 0).layout.wish(&wish(1, 3), true).unwrap();
-        node(&world, 2).layout.wish(&wish(3, 5), true).unwrap();
+        node(&world, 0)
+            .layout
+            .stage_edit(&wish(1, 3), true)
+            .unwrap();
+        node(&world, 2)
+            .layout
+            .stage_edit(&wish(3, 5), true)
+            .unwrap();
         let layouts = || [0, 2].map(|at| node(&world, at).membership().latest().hash());
         assert_ne!(layouts()[0], layouts()[1]);
         world.rests(LONG).await.unwrap();
@@ -264,11 +270,11 @@ fn a_dead_node_is_replaced_in_one_step() {
         world.join(4).await;
         world.crash(2, Crash::Wipe);
         let (gone, by) = (world.id(2), world.id(4));
-        let replace = Wish::Replace { gone, by };
+        let replace = LayoutRequest::Replace { gone, by };
         assert!(
             node(&world, 0)
                 .layout
-                .wish(&replace, true)
+                .stage_edit(&replace, true)
                 .unwrap_err()
                 .to_string()
                 .contains("is live")
@@ -278,7 +284,7 @@ fn a_dead_node_is_replaced_in_one_step() {
             node(&world, 0).membership().settled().member(by).is_none(),
             "it waits for somebody who says so"
         );
-        node(&world, 0).layout.wish(&replace, true).unwrap();
+        node(&world, 0).layout.stage_edit(&replace, true).unwrap();
         while node(&world, 1).membership().settled().member(by).is_none() {
             sleep(Duration::from_millis(50)).await;
         }
@@ -336,18 +342,18 @@ fn those_who_wait_for_a_machine_that_is_gone_for_good_can_have_it_removed() {
         [1, 2].iter().for_each(|at| world.crash(*at, Crash::Wipe));
         world.crash(0, Crash::Kill);
         [0, 1].iter().for_each(|at| world.start(*at));
-        let removal = Wish::Remove(world.id(2));
+        let removal = LayoutRequest::Remove(world.id(2));
         assert!(
             node(&world, 0)
                 .layout
-                .wish(&removal, true)
+                .stage_edit(&removal, true)
                 .unwrap_err()
                 .to_string()
                 .contains("has not looked yet")
         );
         sleep(Duration::from_secs(10)).await;
         assert!([0, 1].iter().all(|at| !node(&world, *at).is_ready()));
-        node(&world, 0).layout.wish(&removal, true).unwrap();
+        node(&world, 0).layout.stage_edit(&removal, true).unwrap();
         while ![0, 1].iter().all(|at| node(&world, *at).is_ready()) {
             sleep(Duration::from_millis(50)).await;
         }
@@ -454,7 +460,7 @@ fn a_database_gets_another_n_and_nobody_notices() {
             write(&world, round).await;
             node(&world, round % 5)
                 .layout
-                .wish(&Wish::ReplicasOf(Db(0), own), true)
+                .stage_edit(&LayoutRequest::ReplicasOf(Db(0), own), true)
                 .unwrap();
             let settled = serve_until_it_rests(&world, round).await.settled();
             let count = |db: u8| {
@@ -481,7 +487,7 @@ fn a_node_that_coordinates_for_an_owner_that_has_just_come_back_asks_it() {
         let world = started(with_spares(4, 0), 7).await;
         node(&world, 0)
             .layout
-            .wish(&Wish::ReplicasOf(Db(0), Some(1)), true)
+            .stage_edit(&LayoutRequest::ReplicasOf(Db(0), Some(1)), true)
             .unwrap();
         world.rests(LONG).await.unwrap();
         write(&world, 1).await;
@@ -596,7 +602,7 @@ fn a_change_ends_although_the_only_one_that_was_to_own_something_is_gone_for_goo
         sleep(Duration::from_secs(5)).await;
         node(&world, 0)
             .layout
-            .wish(&Wish::Remove(gone), true)
+            .stage_edit(&LayoutRequest::Remove(gone), true)
             .unwrap();
         let began = Instant::now();
         while [0, 1, 2].iter().any(|at| {

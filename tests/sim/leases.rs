@@ -29,7 +29,7 @@ async fn leased(config: SimConfig, plant: Option<Plant>, ms: u64) -> Cluster {
 }
 
 fn holds(cluster: &Cluster) -> bool {
-    cluster.node(0).coordinator.leases.hold(REGION)
+    cluster.node(0).coordinator.leases().hold(REGION)
 }
 
 async fn holds_after_reads(cluster: &Cluster, ms: u64) -> bool {
@@ -74,7 +74,7 @@ fn a_read_asks_nobody_while_leases_hold_and_says_so() {
             ..SLOPPY
         };
         assert!(!reported(&cluster, all).await.contains(&says_leased));
-        cluster.node(0).coordinator.leases.set_on(false);
+        cluster.node(0).coordinator.leases().set_on(false);
         assert!(!reported(&cluster, SLOPPY).await.contains(&says_leased));
         cluster.world.end();
     });
@@ -135,7 +135,7 @@ fn a_claim_waits_for_a_lease_only_if_its_holder_does_not_answer() {
             if is_cut_off {
                 cut_off_the_coordinator(&cluster);
             }
-            let (began, terms) = (Instant::now(), cluster.node(1).coordinator.terms.clone());
+            let (began, terms) = (Instant::now(), cluster.node(1).coordinator.terms().clone());
             assert_eq!(terms.claim(&[Partition(0)]).await.len(), 1);
             assert!(!holds(&cluster));
             cluster.world.end();
@@ -151,7 +151,10 @@ fn a_claim_waits_for_a_lease_only_if_its_holder_does_not_answer() {
 fn an_owner_that_started_again_is_asked_for_no_lease_until_it_was_pulled_from() {
     simulate(async {
         let cluster = leased(config(3, 3, 1), None, 100).await;
-        let (leases, owner) = (&cluster.node(0).coordinator.leases, cluster.node(1));
+        let (leases, owner) = (
+            cluster.node(0).coordinator.leases().clone(),
+            cluster.node(1),
+        );
         let is_asked = || !leases.request(owner.me).terms.is_empty();
         assert!(is_asked());
         let life = || cluster.node(0).membership().members[&owner.me].incarnation;

@@ -269,7 +269,13 @@ fn an_unacknowledged_increment_reaches_a_quorum_with_the_first_number_that_inclu
         };
         let row = RowKey::head(Db(0), b"n");
         let first = cluster.node(0);
-        let mut stray = first.replica().cell(region, &row).unwrap().versions()[0].clone();
+        let mut stray = first
+            .replica()
+            .reader()
+            .cell(region, &row)
+            .unwrap()
+            .versions()[0]
+            .clone();
         stray.dot.actor = ActorId(7);
         let change = RowChange {
             new: [stray].into_iter().collect(),

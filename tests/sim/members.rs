@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use redynamo::base::id::{NodeId, Partition, Term};
 use redynamo::cluster::{Member, MemberState, Verdict};
-use redynamo::node::{Node, Reception, Wish};
-use redynamo::peer::{PeerRefusal, Request, Response};
+use redynamo::node::{LayoutRequest, Node, Reception};
+use redynamo::peer::{PeerRefusal, Request, Response, TermRequest};
 use redynamo::sim::World;
 use redynamo::sim::config::Weather;
 use redynamo::sim::net::Cut;
@@ -159,22 +159,22 @@ fn a_removed_member_is_told_and_never_admitted_again() {
     simulate(async {
         let world = started(config(4, 3, 4), 1).await;
         let gone = world.id(3);
-        let removal = Wish::Remove(gone);
+        let removal = LayoutRequest::Remove(gone);
         assert!(
             node(&world, 0)
                 .layout
-                .wish(&removal, true)
+                .stage_edit(&removal, true)
                 .unwrap_err()
                 .to_string()
                 .contains("is live")
         );
         world.crash(3, Crash::Kill);
         noticed(&world, 0, 3).await;
-        node(&world, 0).layout.wish(&removal, true).unwrap();
+        node(&world, 0).layout.stage_edit(&removal, true).unwrap();
         assert!(
             node(&world, 0)
                 .layout
-                .wish(&removal, true)
+                .stage_edit(&removal, true)
                 .unwrap_err()
                 .to_string()
                 .contains("no member")
@@ -187,7 +187,10 @@ fn a_removed_member_is_told_and_never_admitted_again() {
                 .all(|view| !view.nodes.contains_key(&gone) && view.nodes.len() == 3)
         );
         let claims = |by: NodeId| {
-            node(&world, 0).answer(by, Request::Claim(vec![(Partition(0), Term::NONE)]))
+            node(&world, 0).answer(
+                by,
+                Request::Term(TermRequest::Claim(vec![(Partition(0), Term::NONE)])),
+            )
         };
         assert!(matches!(
             claims(gone).await,
@@ -336,8 +339,8 @@ fn news_of_members_reaches_all_of_many_nodes_within_seconds() {
         let last = world.id(nodes - 1);
         node(&world, 0)
             .layout
-            .wish(
-                &Wish::Join {
+            .stage_edit(
+                &LayoutRequest::Join {
                     node: last,
                     weight: Some(3),
                     zone: None,

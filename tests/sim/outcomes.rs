@@ -8,7 +8,7 @@ use redynamo::cluster::{FEATURES, Member, OUTCOMES};
 use redynamo::commands::core::outcome::{CommandOutcome, Obstacle};
 use redynamo::commands::core::session::Quorum;
 use redynamo::lua::Program;
-use redynamo::peer::{Request, Response};
+use redynamo::peer::{CommandRequest, Request, Response};
 use redynamo::replication::scripts::script;
 use redynamo::resp::Reply;
 use redynamo::sim::world::Crash;
@@ -76,14 +76,16 @@ fn only_a_peer_that_announces_outcomes_is_sent_one() {
             features: FEATURES & !OUTCOMES,
             ..node.member().unwrap()
         };
-        let execute = || Request::Execute {
-            step: Default::default(),
-            hops: 2,
-            db: Db(0),
-            quorum: Quorum::default(),
-            args: vec!["XPENDING".into(), key.clone().into(), "group".into()],
-            idempotency_id: None,
-            until_ms: None,
+        let execute = || {
+            Request::Command(CommandRequest::Execute {
+                step: Default::default(),
+                hops: 2,
+                db: Db(0),
+                quorum: Quorum::default(),
+                args: vec!["XPENDING".into(), key.clone().into(), "group".into()],
+                idempotency_id: None,
+                until_ms: None,
+            })
         };
         let no_group = CommandOutcome::NotDone(Obstacle::NoGroup);
         let typed = node.answer(world.id(1), execute()).await;

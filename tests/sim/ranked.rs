@@ -55,7 +55,7 @@ impl Cluster {
         while !cluster
             .node(0)
             .coordinator
-            .terms
+            .terms()
             .is_authoritative(Partition(0))
         {
             sleep(Duration::from_millis(10)).await;
@@ -148,6 +148,7 @@ impl Cluster {
         let cell = self
             .node(0)
             .replica()
+            .reader()
             .cell(region, &RowKey::head(Db(0), key.as_bytes()))
             .unwrap();
         cell.versions().len()

@@ -125,7 +125,7 @@ fn missed_by_the_first(cluster: &Cluster, words: &str) -> Delta {
     let change = |draft: &mut Draft| write(&Call { spec, args: &args }, draft);
     let told = Some(|delta, _| delta);
     let (_, commit) = node.replica().update(region, now, change, told).unwrap();
-    let delta = commit.unwrap().told.unwrap();
+    let delta = commit.unwrap().replicated.unwrap();
     cluster.node(2).replica().apply(&delta, now, false).unwrap();
     delta
 }
@@ -140,7 +140,7 @@ fn a_read_learns_of_a_deletion_that_its_coordinator_has_missed() {
             assert_eq!(cluster.ask(0, STRICT, "SET k old").await, Reply::ok());
             sleep(Duration::from_secs(2)).await;
             missed_by_the_first(&cluster, "DEL k");
-            let terms = &cluster.node(0).coordinator.terms;
+            let terms = cluster.node(0).coordinator.terms().clone();
             terms.revoke_authority(Partition(0));
             let read = cluster.ask(0, STRICT, "GET k").await;
             cluster.world.end();
@@ -181,7 +181,7 @@ fn answers_although_a_removed_write_arrives(
             let late = missed_by_the_first(&cluster, removed);
             missed_by_the_first(&cluster, removal);
             let node = cluster.node(0);
-            node.coordinator.terms.revoke_authority(Partition(0));
+            node.coordinator.terms().revoke_authority(Partition(0));
             let arrives = async {
                 sleep(Duration::from_millis(pause)).await;
                 let now = node.coordinator.env.now_ms();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redynamo::base::id::Partition;
 use redynamo::cluster::Subject;
-use redynamo::node::{Node, Wish};
+use redynamo::node::{LayoutRequest, Node};
 use redynamo::resp::Reply;
 use redynamo::sim::World;
 use redynamo::sim::world::Crash;
@@ -61,8 +61,8 @@ fn an_owner_that_starts_again_does_not_wait_for_co_owners_that_were_all_removed(
             sleep(Duration::from_secs(10)).await;
             assert!((0..left).all(|at| !node(&world, at).is_ready()));
             for gone in [left, left + 1] {
-                let removal = Wish::Remove(world.id(gone));
-                node(&world, 0).layout.wish(&removal, true).unwrap();
+                let removal = LayoutRequest::Remove(world.id(gone));
+                node(&world, 0).layout.stage_edit(&removal, true).unwrap();
             }
             go_on_alone(&world, left).await;
             world.end();
@@ -75,16 +75,20 @@ fn a_dead_member_can_be_removed_although_it_is_staged_to_own_everything() {
     simulate(async {
         let world = filled(3).await;
         let layout = node(&world, 0).layout.clone();
-        let drain = Wish::Join {
+        let drain = LayoutRequest::Join {
             node: world.id(1),
             weight: Some(0),
             zone: None,
         };
-        layout.wish(&Wish::Leave(world.id(0)), false).unwrap();
-        layout.wish(&drain, false).unwrap();
+        layout
+            .stage_edit(&LayoutRequest::Leave(world.id(0)), false)
+            .unwrap();
+        layout.stage_edit(&drain, false).unwrap();
         world.crash(2, Crash::Wipe);
         sleep(Duration::from_secs(5)).await;
-        layout.wish(&Wish::Remove(world.id(2)), true).unwrap();
+        layout
+            .stage_edit(&LayoutRequest::Remove(world.id(2)), true)
+            .unwrap();
         go_on_alone(&world, 2).await;
         assert_eq!(
             layout.commit(&[]),
@@ -103,7 +107,7 @@ fn a_removed_node_that_was_to_pull_from_nobody_does_not_spin() {
         let owner = world.owners(Partition(0))[0];
         let removed = node(&world, owner);
         let mut members = removed.membership();
-        members.wish_replicas(2);
+        members.stage_replicas(2);
         members.propose(&[Subject::Replicas]).unwrap();
         members.remove(removed.me);
         members.advance(world.id(1 - owner), true);

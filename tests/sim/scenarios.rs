@@ -257,7 +257,13 @@ fn a_rename_whose_source_stayed_is_not_said_to_be_not_done() {
             partition: world.config.partitions.of_key(target.as_bytes()),
         };
         let row = RowKey::head(Db(0), target.as_bytes());
-        while node.replica().cell(region, &row).unwrap().is_empty() {
+        while node
+            .replica()
+            .reader()
+            .cell(region, &row)
+            .unwrap()
+            .is_empty()
+        {
             sleep(Duration::from_millis(1)).await;
         }
         world.set_cut(0, 1, Some(Cut::Refuse));
@@ -382,7 +388,7 @@ fn a_coordinator_that_has_just_taken_over_knows_of_all_that_it_lists_counts_and_
                     .unwrap()
                     .0
                     .coordinator
-                    .terms
+                    .terms()
                     .is_authoritative(Partition(0))
             );
             assert_eq!(send(&world, at, words).await, expected, "{words}");

@@ -392,7 +392,7 @@ impl Run {
         if !self.has_leases {
             // A node that has restarted has them on again.
             for (node, _) in (0..world.len()).filter_map(|at| world.node(at)) {
-                node.coordinator.leases.set_on(false);
+                node.coordinator.leases().set_on(false);
             }
         }
         let serving = world.node(at).filter(|_| world.serves(at));
@@ -498,7 +498,11 @@ async fn serve(
         }
     };
     let started = match spread {
-        Keys::Anywhere => coordinator.start_step(task, ClientMode::Standalone, script::needs_more),
+        Keys::Anywhere => {
+            coordinator
+                .multi_key()
+                .start_step(task, ClientMode::Standalone, script::needs_more)
+        }
         Keys::OneSlot => coordinator.start(task),
     };
     coordinator.finish(started).await

@@ -75,7 +75,10 @@ pub async fn exec(world: &World, at: usize, lines: &[String]) -> Option<CommandO
     );
     let (coordinator, (tell, told)) = (node.coordinator.clone(), oneshot::channel());
     env.spawn(Box::pin(async move {
-        let started = coordinator.start_step(task, ClientMode::Standalone, script::needs_more);
+        let started =
+            coordinator
+                .multi_key()
+                .start_step(task, ClientMode::Standalone, script::needs_more);
         let _ = tell.send(coordinator.finish(started).await.outcome);
     }));
     told.await.ok()

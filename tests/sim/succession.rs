@@ -5,7 +5,7 @@ use std::time::Duration;
 use redynamo::base::id::{ActorId, Db, Partition, Region, Term};
 use redynamo::causality::{Dot, Payload, RowChange, Value, Version};
 use redynamo::model::{Delta, RowKey};
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
 use redynamo::sim::world::Crash;
@@ -33,7 +33,12 @@ async fn first_write(cluster: &Cluster) -> Version {
     assert_eq!(cluster.ask(0, STRICT, "SET first a").await, Reply::ok());
     sleep(Duration::from_millis(100)).await;
     let row = RowKey::head(REGION.db, b"first");
-    let cell = cluster.node(0).replica().cell(REGION, &row).unwrap();
+    let cell = cluster
+        .node(0)
+        .replica()
+        .reader()
+        .cell(REGION, &row)
+        .unwrap();
     cell.versions()[0].clone()
 }
 
@@ -77,7 +82,11 @@ fn unacknowledged(like: Version) -> Delta {
 fn write_unacknowledged(cluster: &Cluster, like: Version, term: Term) {
     let delta = unacknowledged(like);
     cluster.node(1).replica().apply(&delta, 0, false).unwrap();
-    cluster.node(1).coordinator.note_written(&delta, term);
+    cluster
+        .node(1)
+        .coordinator
+        .writer()
+        .note_written(&delta, term);
 }
 
 async fn wipe_third(cluster: &Cluster) {
@@ -87,12 +96,12 @@ async fn wipe_third(cluster: &Cluster) {
 }
 
 fn drain_third(cluster: &Cluster, by: usize) {
-    let drained = Wish::Join {
+    let drained = LayoutRequest::Join {
         node: cluster.world.id(cluster.order[2]),
         weight: Some(0),
         zone: None,
     };
-    cluster.node(by).layout.wish(&drained, true).unwrap();
+    cluster.node(by).layout.stage_edit(&drained, true).unwrap();
 }
 
 /// The value under the later term must not oust one that is acknowledged while its writer is cut off.
@@ -167,7 +176,7 @@ fn a_term_that_is_claimed_while_owners_change_is_granted_by_the_new_ones_too() {
             cluster.part(1, 3, Some(Cut::Refuse));
             sleep(Duration::from_secs(10)).await;
             let second = cluster.node(1);
-            let terms = &second.coordinator.terms;
+            let terms = second.coordinator.terms();
             assert!(!terms.is_authoritative(REGION.partition), "seed {seed}");
             cluster.part(1, 3, None);
             sleep(Duration::from_secs(10)).await;
@@ -189,6 +198,7 @@ fn an_owner_does_not_vouch_for_the_terms_of_values_that_it_has_pulled() {
                 cluster
                     .node(place)
                     .coordinator
+                    .writer()
                     .written_under(REGION, &[first.dot])
             };
             assert_eq!(told(2), Some(vec![(REGION.partition, latest(&cluster, 0))]));
@@ -232,7 +242,10 @@ fn a_coordinator_that_has_forgotten_terms_removes_a_deposed_value_on_the_word_of
             cluster.revive(0);
             cluster.heal().await;
             let second = cluster.node(1);
-            second.coordinator.note_written(&deposed, Term::NONE);
+            second
+                .coordinator
+                .writer()
+                .note_written(&deposed, Term::NONE);
             cluster.insist(0, STRICT, "APPEND k !").await;
             assert_eq!(cluster.ask(0, STRICT, "GET k").await, bulk("acknowledged!"));
             cluster.world.end();
@@ -247,7 +260,7 @@ fn a_deposed_value_is_removed_when_all_owners_remember_its_term() {
         let deposed = put_beside_acknowledged(&cluster).await;
         for place in 0..3 {
             let node = cluster.node(place);
-            node.coordinator.note_written(&deposed, Term::NONE);
+            node.coordinator.writer().note_written(&deposed, Term::NONE);
         }
         assert_eq!(cluster.insist(0, STRICT, "SET k v NX").await, Reply::Nil);
         cluster.heal().await;

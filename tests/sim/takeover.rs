@@ -593,7 +593,12 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
                 partition: Partition(0),
             };
             let row = RowKey::head(Db(0), b"log");
-            let first = cluster.node(0).replica().cell(region, &row).unwrap();
+            let first = cluster
+                .node(0)
+                .replica()
+                .reader()
+                .cell(region, &row)
+                .unwrap();
             assert_eq!(cluster.ask(0, STRICT, "APPEND log b;").await, Reply::Int(4));
             sleep(Duration::from_secs(1)).await;
 
@@ -618,7 +623,12 @@ fn a_word_of_unknown_outcome_that_turns_up_takes_no_acknowledged_one_with_it() {
                 "seed {seed}: {told:?}"
             );
             cluster.heal().await;
-            let cell = cluster.node(2).replica().cell(region, &row).unwrap();
+            let cell = cluster
+                .node(2)
+                .replica()
+                .reader()
+                .cell(region, &row)
+                .unwrap();
             let shown = format!("{cell:?}");
             assert!(
                 shown.contains("a;b;") && shown.contains("a;unknown;"),
@@ -697,7 +707,7 @@ fn a_report_names_who_has_a_write_and_who_was_read_also_through_a_forward() {
 fn what_is_too_much_is_refused_before_anything_is_done() {
     simulate(async {
         let cluster = Cluster::start(3, 6).await;
-        let load = cluster.node(0).coordinator.load.clone();
+        let load = cluster.node(0).coordinator.load().clone();
         let busy: Vec<_> = std::iter::from_fn(|| load.enter(0)).collect();
         for (place, words) in [(0, "SET k 1"), (0, "DYNAMO.WITH R 2 GET k"), (1, "SET k 1")] {
             let told = cluster.ask(place, SLOPPY, words).await;
@@ -710,7 +720,7 @@ fn what_is_too_much_is_refused_before_anything_is_done() {
         drop(busy);
         assert_eq!(cluster.ask(0, SLOPPY, "GET k").await, Reply::Nil);
         assert_eq!(cluster.ask(1, SLOPPY, "SET k 1").await, Reply::ok());
-        assert_eq!(load.now(), (0, 0));
+        assert_eq!((load.shares(), load.used()), (0, 0));
         cluster.world.end();
     });
 }

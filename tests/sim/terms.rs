@@ -174,6 +174,7 @@ fn an_owner_that_missed_a_write_acknowledges_no_later_one_before_it_has_made_up_
             let cell = cluster
                 .node(2)
                 .replica()
+                .reader()
                 .cell(region, &RowKey::head(Db(0), b"k"))
                 .unwrap();
             assert_eq!(cell.versions().len(), 1, "seed {seed}");
@@ -239,7 +240,7 @@ fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
 
             // The two others have had a coordinator of their own, which wrote the key again.
             let first = node(0);
-            let cell = first.replica().cell(lost, &row).unwrap();
+            let cell = first.replica().reader().cell(lost, &row).unwrap();
             let mut missed = cell.versions()[0].clone();
             missed.dot = Dot::new(ActorId(77), 1);
             let change = RowChange {
@@ -261,17 +262,17 @@ fn a_flush_pulls_a_partition_that_was_claimed_again_since_it_began() {
                 other.replica().apply(&delta, 0, false).unwrap();
             }
 
-            first.coordinator.terms.revoke_authority(pulled.partition);
+            first.coordinator.terms().revoke_authority(pulled.partition);
             let claim_again = async {
                 first
                     .replica()
                     .terms()
                     .adopt(lost.partition, theirs)
                     .unwrap();
-                first.coordinator.terms.claim(&[lost.partition]).await
+                first.coordinator.terms().claim(&[lost.partition]).await
             };
             let regions = [lost, pulled];
-            let flush = first.coordinator.clear_here(&regions, None);
+            let flush = first.coordinator.clearer().clear_here(&regions, None);
             assert_eq!(tokio::join!(biased; flush, claim_again).0.err(), None);
             sleep(Duration::from_secs(5)).await;
             assert_eq!(send(&world, 1, &format!("GET {key}")).await, Reply::Nil);
@@ -294,10 +295,12 @@ fn only_unfenced_writes_have_their_terms_recorded() {
                 let region = node.coordinator.region_of(Db(0), b"k");
                 let cell = node
                     .replica()
+                    .reader()
                     .cell(region, &RowKey::head(Db(0), b"k"))
                     .unwrap();
                 let terms = node
                     .coordinator
+                    .writer()
                     .written_under(region, &[cell.versions()[0].dot]);
                 assert_eq!(terms.unwrap()[0].1 != Term::NONE, unfenced, "node {at}");
             }

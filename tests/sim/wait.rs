@@ -113,7 +113,7 @@ fn miss_writes(start: impl AsyncFn(SimConfig, u64) -> Cluster + Copy) {
             let behind = cluster.node(2);
             behind
                 .coordinator
-                .syncs
+                .syncs()
                 .sync_with(node.me, &[Partition(0)], Work::CatchUp)
                 .await;
             assert_eq!(

@@ -8,7 +8,7 @@ use futures_util::future::{join, join_all};
 use redynamo::base::id::{Db, Region};
 use redynamo::commands::core::session::{ClientMode, Quorum};
 use redynamo::lua::Program;
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::replication::scripts::script;
 use redynamo::resp::Reply;
 use redynamo::sim::net::Cut;
@@ -173,8 +173,11 @@ fn a_script_overwrites_an_undeclared_key_that_was_written_while_it_ran() {
         );
         let coordinator = world.node(0).unwrap().0.coordinator.clone();
         for round in 0..20 {
-            let running =
-                coordinator.start_step(task.clone(), ClientMode::Standalone, script::needs_more);
+            let running = coordinator.multi_key().start_step(
+                task.clone(),
+                ClientMode::Standalone,
+                script::needs_more,
+            );
             let writing = async {
                 sleep(Duration::from_millis(round % 5)).await;
                 send(world, 1, &format!("SET {busy} client")).await
@@ -235,6 +238,7 @@ fn a_node_that_is_asked_to_clear_the_regions_of_another_does_not_compete_for_the
         );
         assert_eq!(
             asked
+                .clearer()
                 .clear_here(&regions, Some(asked.env.uptime_ms()))
                 .await
                 .map(drop),
@@ -299,7 +303,7 @@ fn a_key_that_was_found_expired_does_not_return_with_a_slower_clock() {
                 .unwrap()
                 .0
                 .coordinator
-                .leases
+                .leases()
                 .set_on(has_leases);
             let tag = coordinated_by(&world, 0).next().unwrap();
             let other = coordinated_by(&world, nodes - 3).nth(1).unwrap();
@@ -348,14 +352,14 @@ fn a_coordinator_whose_disk_fails_during_a_step_holds_no_leases() {
                 send(world, 0, "GET k").await;
                 sleep(Duration::from_millis(20)).await;
             }
-            assert!(node.coordinator.leases.hold(region));
+            assert!(node.coordinator.leases().hold(region));
             let failing = async {
                 sleep(Duration::from_millis(after_ms)).await;
                 world.break_disk(0);
                 while !node.replica().committer().has_failed() {
                     sleep(Duration::from_millis(1)).await;
                 }
-                assert!(!node.coordinator.leases.hold(region));
+                assert!(!node.coordinator.leases().hold(region));
             };
             let counting = async {
                 for _ in 0..10 {
@@ -410,7 +414,9 @@ fn steps_stay_exact_while_the_last_other_member_leaves() {
             );
             set_all(world, 0, keys, 0).await;
             sleep(LONG).await;
-            node.layout.wish(&Wish::Leave(world.id(1)), true).unwrap();
+            node.layout
+                .stage_edit(&LayoutRequest::Leave(world.id(1)), true)
+                .unwrap();
             let client = |number: usize| async move {
                 let (mut counts, mut rounds_alone) = (Vec::new(), 0);
                 while rounds_alone < 3 {

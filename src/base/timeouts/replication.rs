@@ -116,7 +116,8 @@ pub const LIBRARY_LOAD: Duration = Duration::from_millis(500);
 /// How long a woken client may take before the next one is woken, and how long a write waits for it.
 pub const BLOCKED_TURN: Duration = Duration::from_millis(250);
 /// The first and the longest pause before a blocked client requests a place in a queue again.
-pub const REQUEUE_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(640));
+pub const REQUEUE_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(20), Duration::from_millis(640));
 
 // Monitors and client-side caching
 

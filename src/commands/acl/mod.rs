@@ -36,8 +36,8 @@ use super::core::host::{AclCommand, Host};
 use super::core::session::{DEFAULT_USER, Session};
 use super::core::spec::Spec;
 use super::{everything, lookup};
-use crate::base::headroom::{HEADROOM, NoHeadroom};
 pub use crate::commands::core::denial::{CallSite, Denial, DenialReason};
+use crate::memory::{HEADROOM, NoHeadroom};
 use crate::resp::Reply;
 
 /// Implements [`Host::acl`] over a node's users and its log of denials.

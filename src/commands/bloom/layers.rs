@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::base::headroom::HEADROOM;
 use crate::base::num::parse_u64;
+use crate::memory::HEADROOM;
 use crate::model::{Element, Fault, Visible};
 use crate::rdb::bloom::{BloomHeader, BloomLayer, BloomScaling};
 use crate::rdb::write::EncodedValue;

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::layers::{BLOCK_BYTES, BLOCKS, Block, Layer, header_of, read_block, read_layer};
-use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_BLOOM_BYTES;
 use crate::base::murmur::murmur64;
 use crate::causality::expiry::Deadline;
 use crate::commands::core::errors::CommandError;
 use crate::commands::core::modules::check_members;
+use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::Span;
 use crate::model::{Draft, Fault, HeldKind, KeyReader, Ttl};
 use crate::rdb::bloom::{BloomHeader, BloomLayer};

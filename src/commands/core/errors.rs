@@ -10,7 +10,7 @@ use super::handling::Mark;
 use super::known_error::KnownError;
 use super::outcome::{CommandOutcome, Obstacle};
 use super::spec::Spec;
-use crate::base::headroom::NoHeadroom;
+use crate::memory::NoHeadroom;
 use crate::model::{Fault, IncrError};
 use crate::resp::Reply;
 

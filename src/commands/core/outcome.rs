@@ -5,8 +5,8 @@
 
 use std::fmt::Display;
 
-use crate::base::budget::NO_MEMORY;
 use crate::base::wording::Wording;
+use crate::memory::NO_MEMORY;
 use crate::resp::Reply;
 
 /// What became of a command.

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::causality::expiry::Deadline;
@@ -13,6 +12,7 @@ use crate::commands::core::errors::{Answer, CommandError, SYNTAX, invalid_expire
 use crate::commands::json::restore_document;
 use crate::commands::list::{End, push};
 use crate::commands::stream::restore_stream;
+use crate::memory::HEADROOM;
 use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Draft, Ttl};

@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use super::json_value::Json;
 use super::stored_form::{Address, JsonRows, Record};
-use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::kind::Kind;
 use crate::base::limits::{MAX_JSON_DEPTH, MAX_ROW_KEY_BYTES};
 use crate::commands::core::errors::CommandError;
+use crate::memory::{Growth, HEADROOM};
 use crate::model::key_reader::{NEAR, Span};
 use crate::model::{Element, Fault, HeldKind, KeyReader};
 

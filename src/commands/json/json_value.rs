@@ -5,10 +5,10 @@ use std::fmt;
 use indexmap::IndexMap;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::limits::{MAX_JSON_VALUES, MAX_STRING_BYTES};
 use crate::base::narrow_float::FloatFormat;
 use crate::commands::core::errors::{CommandError, TOO_LONG};
+use crate::memory::{Growth, HEADROOM};
 
 pub(super) const TOO_LARGE: &str = "ERR the JSON value is too large for one command";
 

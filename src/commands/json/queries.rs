@@ -11,10 +11,10 @@ use super::json_value::{Json, Spacing};
 use super::jsonpath::Path;
 use super::selection::clamped;
 use super::stored_form::{Address, Record, encode};
-use crate::base::headroom::HEADROOM;
 use crate::base::kind::Kind;
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError, wrong_arity};
+use crate::memory::HEADROOM;
 use crate::model::View;
 use crate::resp::Reply;
 

@@ -8,7 +8,6 @@
 
 use bytes::Bytes;
 
-use crate::base::headroom::{HEADROOM, NoHeadroom};
 use crate::commands::core::call::Call;
 use crate::commands::core::errors::{Answer, CommandError};
 use crate::commands::core::handling::{InScript, Mark};
@@ -19,6 +18,7 @@ use crate::commands::core::spec::{
     ClusterCall, ClusterFn, Flags, Group, Handler, Keys, Reach, Spec,
 };
 use crate::commands::help;
+use crate::memory::{HEADROOM, NoHeadroom};
 use crate::resp::Reply;
 
 /// The table.

@@ -1,10 +1,10 @@
 //! LCS: the longest common subsequence of two strings, by the textbook table. Where several are as long, the walk back
 //! through the table takes the same turns as Redis', so that the answers agree.
 
-use crate::base::headroom::HEADROOM;
 use crate::base::limits::MAX_STRING_BYTES;
 use crate::commands::core::call::{Call, int_reply};
 use crate::commands::core::errors::{Answer, CommandError, SYNTAX};
+use crate::memory::HEADROOM;
 use crate::model::{Fault, View};
 use crate::resp::Reply;
 

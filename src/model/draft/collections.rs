@@ -20,7 +20,7 @@ use crate::causality::{KeySummary, KindSummary};
 use crate::model::key_reader::{Element, HeldKind, KeyContents, KeyReader, PAGE};
 
 /// Of collections of so many rows it is told at once what others have counted in them, and what is removed of that. Of larger
-/// ones the replica keeps it to itself until it is known what others did at the same time: see `replica::seen`.
+/// ones the replica keeps it to itself until it is known what others did at the same time: see `replica::apply::seen`.
 pub const WALKED: u64 = if cfg!(test) { 64 } else { 1 << 12 };
 
 impl Draft<'_> {

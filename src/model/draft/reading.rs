@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use super::key_changes::RowRange;
 use super::*;
-use crate::base::budget::Budget;
 use crate::causality::Clock;
 use crate::causality::text::Paged;
+use crate::memory::Budget;
 use crate::model::TextSizes;
 use crate::model::compact::CompactLimits;
 use crate::model::key_reader::{HeadFacts, RowPage};

@@ -100,7 +100,7 @@ impl Draft<'_> {
         self
     }
 
-    /// Takes keys for those of `db` from now on, if it [reaches](Draft::reaches) that. Returns whether it does.
+    /// Takes keys for those of `db` from now on, if it [reaches](DraftScope::reaches) that. Returns whether it does.
     pub fn select(&mut self, db: Db) -> bool {
         let reaches = self.scope.reaches(db);
         if reaches {
@@ -109,7 +109,7 @@ impl Draft<'_> {
         reaches
     }
 
-    /// Does some work in a database that it [reaches](Draft::reaches), and returns to its own whatever the work selects.
+    /// Does some work in a database that it [reaches](DraftScope::reaches), and returns to its own whatever the work selects.
     pub fn in_database<T>(&mut self, db: Db, work: impl FnOnce(&mut Self) -> T) -> T {
         check!(
             self.scope.reaches(db),

@@ -160,7 +160,7 @@ impl WorkingSet {
         places.map(|(_, at)| *at).filter(is_meant).collect()
     }
 
-    /// Like [`Draft::positions_of`], but may leave out empty rows.
+    /// Like [`WorkingSet::positions_of`], but may leave out empty rows.
     fn live_positions_of(&mut self, head: &Bytes) -> Vec<usize> {
         if self.places.is_empty() {
             return self.positions_of(head);

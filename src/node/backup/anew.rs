@@ -158,11 +158,7 @@ impl Backups {
             .await?;
         if let Some(rows) = libraries {
             let replace = restore.how == Return::Replace;
-            let written = self
-                .core
-                .coordinator
-                .write_libraries_anew(rows, replace)
-                .await;
+            let written = self.core.coordinator.restore_libraries(rows, replace).await;
             self.backup.lock().libraries =
                 written.map_err(|failed| BackupError::LibrariesNotWritten(failed.error_text()))?;
         }
@@ -238,7 +234,7 @@ impl Backups {
         let written = self
             .core
             .coordinator
-            .write_anew(db, &key, rows, replace)
+            .restore_key(db, &key, rows, replace)
             .await;
         let mut status = self.backup.lock();
         match written.map_err(|failed| BackupError::KeyNotWritten(failed.error_text()))? {

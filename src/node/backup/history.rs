@@ -99,7 +99,7 @@ impl Backups {
         let _pinned = regions.clone().map(|region| replica.pin(region)).collect();
         let regions: BTreeMap<Region, u64> = regions
             .filter(|region| replica.knows(*region))
-            .map(|region| (region, replica.incarnation(region)))
+            .map(|region| (region, replica.anti_entropy().incarnation(region)))
             .collect();
         if regions.len() == usize::from(finer) {
             Ok(Restored {
@@ -163,7 +163,11 @@ impl Backups {
         let known = restored.known.clone();
         let from = restored.reached.remove(&region).unwrap_or_default();
         let reached = self
-            .off(move || replica.restore_rows(region, &from, rows, known.known()))
+            .off(move || {
+                replica
+                    .anti_entropy()
+                    .restore_rows(region, &from, rows, known.known())
+            })
             .await?;
         restored.reached.insert(region, reached);
         Ok(())
@@ -180,7 +184,11 @@ impl Backups {
         }
         let Restored { known, regions, .. } = restored;
         for (region, incarnation) in regions {
-            let joined = self.core.replica().join_copy(region, &known, incarnation);
+            let joined = self
+                .core
+                .replica()
+                .anti_entropy()
+                .join_copy(region, &known, incarnation);
             let ticket = joined?.ok_or(BackupError::RegionDropped)?;
             self.core.replica().committer().wait(ticket).await?;
         }
@@ -197,6 +205,7 @@ impl Backups {
             let held = self
                 .core
                 .replica()
+                .reclaimer()
                 .regions_outside(|region| view.holds(region))
                 .len();
             if held == 0 {
@@ -232,6 +241,7 @@ impl Backups {
                 && self
                     .core
                     .replica()
+                    .reclaimer()
                     .regions_outside(|region| view.owns_region(region))
                     .is_empty()
             {

@@ -215,6 +215,7 @@ impl Backups {
             && self
                 .core
                 .replica()
+                .reader()
                 .has_removed(region, row, cell)
                 .unwrap_or(false)
     }

@@ -194,8 +194,10 @@ impl Backups {
         for (region, _pinned) in regions {
             let replica = Arc::clone(replica);
             let begin = self.at(site, move |_, _| {
-                let Some(Copied { known, rows }) =
-                    replica.copy_region(region).map_err(io::Error::other)?
+                let Some(Copied { known, rows }) = replica
+                    .reader()
+                    .copy_region(region)
+                    .map_err(io::Error::other)?
                 else {
                     return Ok((writer, None));
                 };

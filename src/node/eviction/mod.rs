@@ -85,7 +85,7 @@ impl Evictor {
 
     fn restart(self: &Arc<Self>, state: &mut EvictorState) {
         let is_on = state.rules.is_on() && state.disk.is_some();
-        self.core.coordinator.credit.reset(is_on);
+        self.core.coordinator.credit().reset(is_on);
         if is_on && !std::mem::replace(&mut state.is_running, true) {
             self.core.env.spawn(Box::pin(turns::run(self.clone())));
         }
@@ -99,7 +99,7 @@ impl Evictor {
     /// Tells a peer how full this node is. If the peer's clients need credit, the next turn begins at once.
     pub(super) fn answer(&self, peer: NodeId, is_urgent: bool) -> FillReport {
         if is_urgent {
-            self.core.coordinator.credit.turn_due.notify_one();
+            self.core.coordinator.credit().turn_due().notify_one();
         }
         self.report(&self.measure(), peer)
     }
@@ -113,7 +113,7 @@ impl Evictor {
         // A script may hold many regions, so only the first is waited for in vain.
         let (mut measured, mut waits) = (Vec::new(), true);
         for region in owned {
-            let size = replica.size(region, waits);
+            let size = replica.reclaimer().size(region, waits);
             waits &= size.is_some();
             measured.push((region, size));
         }

@@ -69,7 +69,7 @@ pub(super) async fn run(evictor: Arc<Evictor>) {
             failures = failures.saturating_add(1);
         }
         sleep(PAUSES.0 * failures.clamp(1, 50)).await;
-        let _ = timeout(PAUSES.1, coordinator.credit.turn_due.notified()).await;
+        let _ = timeout(PAUSES.1, coordinator.credit().turn_due().notified()).await;
     }
 }
 
@@ -77,7 +77,7 @@ fn next_rules(evictor: &Evictor) -> Option<EvictionRules> {
     let mut state = evictor.state.lock();
     state.is_running = state.rules.is_on() && !evictor.core.is_stopping();
     if !state.is_running {
-        evictor.core.coordinator.credit.reset(false);
+        evictor.core.coordinator.credit().reset(false);
     }
     state.is_running.then_some(state.rules)
 }
@@ -87,7 +87,7 @@ async fn ask_peers(evictor: &Arc<Evictor>) {
     let (env, coordinator) = (&evictor.core.env, &evictor.core.coordinator);
     let view = coordinator.view.load_full();
     let request = Request::Cluster(ClusterRequest::Fill {
-        is_urgent: coordinator.credit.take_demand(),
+        is_urgent: coordinator.credit().take_demand(),
     });
     evictor.reports.lock().retain(|node, _| view.is_live(*node));
     let mut answers = Vec::new();
@@ -224,7 +224,11 @@ impl Turns {
             .collect();
         let state = self.evictor.state.lock();
         if state.rules == *rules {
-            self.evictor.core.coordinator.credit.grant(credit, is_full);
+            self.evictor
+                .core
+                .coordinator
+                .credit()
+                .grant(credit, is_full);
         }
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn receive_batch(
     let changes: Vec<Request> = batch.changes().collect();
     for some in changes.chunks(AT_ONCE) {
         let deltas = some.iter().filter_map(Request::delta);
-        node.replica().look_at_deltas(deltas);
+        node.replica().reader().prefetch_deltas(deltas);
     }
     // Terms are per partition, so only changes of different partitions may change places.
     let mut sorted: Vec<Numbered> = (0..).zip(&changes).collect();
@@ -145,8 +145,8 @@ pub(super) fn may_apply_at_once(node: &Node, change: &Request) -> bool {
     let (region, coordinator) = (delta.region, &node.coordinator);
 
     node.replica().knows(region)
-        && deltas::is_small_and_unblocked(&coordinator.transfers, delta)
-        && coordinator.scripts.running.holding(region).is_none()
+        && deltas::is_small_and_unblocked(coordinator.transfers(), delta)
+        && coordinator.scripts().running().holding(region).is_none()
 }
 
 fn delay(node: &Node, answer: PendingResponse) -> Exception {

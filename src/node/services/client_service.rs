@@ -13,11 +13,15 @@ use crate::peer::{ClientRequest, PeerRefusal, PendingResponse, Response};
 
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: ClientRequest) -> PendingResponse {
     match request {
-        ClientRequest::Publish(news) => now(Response::Number(node.coordinator.hear(&news) as u64)),
-        ClientRequest::Listening(asked) => now(node.coordinator.listening_here(&asked).into()),
+        ClientRequest::Publish(news) => now(Response::Number(
+            node.coordinator.publisher().deliver(&news) as u64,
+        )),
+        ClientRequest::Listening(asked) => {
+            now(node.coordinator.publisher().listening_here(&asked).into())
+        }
         ClientRequest::KeyLog(from) => node.coordinator.tracking.clone().answer_poll(from).boxed(),
         ClientRequest::Scripts(notice) => {
-            let finished = node.coordinator.heed(&notice);
+            let finished = node.coordinator.script_catalog().handle_notice(&notice);
             now(finished.into_response(&node.coordinator.view.load(), from))
         }
         ClientRequest::Users { records, digest } => exchange_users(node, &records, digest),

@@ -74,5 +74,5 @@ fn give_leases(
     terms: &[(Partition, Term)],
 ) -> Option<Leased> {
     let gives = !terms.is_empty() && node.health().votes && *theirs == node.members.digest();
-    gives.then(|| node.coordinator.given_leases.give(holder, terms))
+    gives.then(|| node.coordinator.given_leases().give(holder, terms))
 }

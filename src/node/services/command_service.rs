@@ -53,7 +53,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
                 }
                 None => refuse(PeerRefusal::UnknownCommand),
             };
-            node.answer_late(node.coordinator.after_lines(from, answer))
+            node.answer_late(node.coordinator.publisher().after_lines(from, answer))
         }
         CommandRequest::Scan {
             region,
@@ -65,6 +65,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
             let coordinator = node.coordinator.clone();
             async move {
                 coordinator
+                    .scanner()
                     .tally_here(&regions)
                     .await
                     .map_or_else(refused, Response::Tally)
@@ -74,7 +75,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
         CommandRequest::Clear { regions, until_ms } => {
             let coordinator = node.coordinator.clone();
             async move {
-                match coordinator.clear_here(&regions, until_ms).await {
+                match coordinator.clearer().clear_here(&regions, until_ms).await {
                     Ok(dots) if coordinator.view.load().can(from, CLEAR_DOTS) => {
                         Response::Cleared(dots)
                     }
@@ -86,14 +87,14 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: CommandRequest) ->
         CommandRequest::Await(awaited) => {
             let turn = node
                 .coordinator
-                .waiters
+                .waiters()
                 .queues()
                 .enter((from, awaited.waiter), awaited);
             let lost = || Response::Refused(PeerRefusal::PlaceLost);
             async move { turn.await.map_or_else(|_| lost(), Response::Number) }.boxed()
         }
         CommandRequest::Leave(waiter) => {
-            node.coordinator.waiters.queues().leave((from, waiter));
+            node.coordinator.waiters().queues().leave((from, waiter));
             now(Response::Done)
         }
     }
@@ -128,10 +129,10 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
         .boxed();
     }
     match coordinator.start(task) {
-        Started::Done(finished) => now(coordinator.long_replies.answer(from, finished)),
+        Started::Done(finished) => now(coordinator.long_replies().answer(from, finished)),
         Started::Committed(finished, ticket) => async move {
             coordinator
-                .long_replies
+                .long_replies()
                 .answer(from, coordinator.committed(finished, ticket).await)
         }
         .boxed(),
@@ -140,7 +141,7 @@ fn execute(node: &Arc<Node>, from: NodeId, task: Task) -> PendingResponse {
             async move {
                 let finished = later.await;
                 coordinator.note(began.elapsed(), &finished.reply);
-                coordinator.long_replies.answer(from, finished)
+                coordinator.long_replies().answer(from, finished)
             }
             .boxed()
         }
@@ -159,7 +160,11 @@ fn scan(
     }
     let coordinator = node.coordinator.clone();
     async move {
-        match coordinator.page_here(region, from, count, of).await {
+        match coordinator
+            .scanner()
+            .page_here(region, from, count, of)
+            .await
+        {
             Ok((keys, next)) => Response::Keys { keys, next },
             Err(why) => refused(why),
         }

@@ -37,7 +37,7 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: DeltaRequest) -> P
                         .wait(replica.submitted(region))
                         .await
                         .is_ok()
-                    && (!synced || coordinator.synced(limit).await);
+                    && (!synced || coordinator.copy_counter().synced(limit).await);
                 if has {
                     Response::Done
                 } else {
@@ -96,10 +96,10 @@ pub(super) fn judge(node: &Node, request: &Request, applied: Applied) -> Result<
     };
     let (coordinator, region) = (&node.coordinator, delta.region);
     if let Some(term) = term.filter(|_| exact) {
-        coordinator.note_written(delta, term);
+        coordinator.writer().note_written(delta, term);
     }
     let later = term.and_then(|term| later_than(node, region.partition, term));
-    let is_leased = |term: &Term| coordinator.given_leases.forbids(region.partition, *term);
+    let is_leased = |term: &Term| coordinator.given_leases().forbids(region.partition, *term);
     Ok(Unanswered {
         response: match later {
             Some(later) => Response::Deposed(later),
@@ -136,7 +136,7 @@ pub(super) fn acknowledge(node: &Arc<Node>, from: NodeId, applied: Unanswered) -
         let region = applied.region;
         let is_whole = node.clone().fill(from, region, applied.missing).await;
         if let Some(term) = applied.forbidden {
-            let leases = &node.coordinator.given_leases;
+            let leases = node.coordinator.given_leases();
             leases.outlast(&[(region.partition, term)]).await;
         }
         let done = match applied.response {

@@ -19,15 +19,15 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: FetchRequest) -> P
     match request {
         FetchRequest::Part(number) => {
             let coordinator = node.coordinator.clone();
-            async move { coordinator.long_replies.next_part(from, number).await }.boxed()
+            async move { coordinator.long_replies().next_part(from, number).await }.boxed()
         }
         FetchRequest::Read(number, range) => {
-            let transfers = node.coordinator.transfers.clone();
+            let transfers = node.coordinator.transfers().clone();
             async move { transfers.read(number, range).await }.boxed()
         }
         FetchRequest::Enough(number) => {
-            node.coordinator.long_replies.forget(number);
-            node.coordinator.transfers.end(number);
+            node.coordinator.long_replies().forget(number);
+            node.coordinator.transfers().end(number);
             now(Response::Done)
         }
         FetchRequest::Feed { number, step } => {

@@ -10,9 +10,9 @@ use tokio::time::{Duration, Instant, timeout};
 
 use super::batches::may_apply_at_once;
 use super::delta_service::{acknowledge, apply_delta};
-use crate::base::headroom::HEADROOM;
 use crate::base::id::NodeId;
 use crate::base::timeouts;
+use crate::memory::HEADROOM;
 use crate::model::Delta;
 use crate::model::intent::{Intent, Part};
 use crate::node::Node;
@@ -30,7 +30,7 @@ pub(in crate::node) struct Concluding(Mutex<BTreeSet<Part>>);
 /// Answers [`Request::Step`].
 pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: StepRequest) -> PendingResponse {
     let StepRequest::Conclude { id, committed } = request else {
-        let transfers = node.coordinator.transfers.clone();
+        let transfers = node.coordinator.transfers().clone();
         let send = move |response: StepResponse| {
             transfers.to_answer(from, response.region(), Response::Step(Box::new(response)))
         };
@@ -57,7 +57,7 @@ pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
         Arc::new(Concluding::default()),
     );
     while !node.is_stopping() {
-        let (steps, now) = (&node.coordinator.steps, Instant::now());
+        let (steps, now) = (node.coordinator.steps(), Instant::now());
         let (before, mut pause) = (std::mem::take(&mut since), PAUSES.1);
         for intent in node.replica().intents().all() {
             let first_seen = *since
@@ -82,7 +82,7 @@ pub(in crate::node) async fn settle_loop(node: Arc<Node>) {
 }
 
 async fn settle(node: Arc<Node>, intent: Arc<Intent>) {
-    if !node.coordinator.steps.is_proposing(&intent)
+    if !node.coordinator.steps().is_proposing(&intent)
         && let Some(committed) = verdict::outcome(&node.coordinator, &intent.step()).await
     {
         let source = node
@@ -116,7 +116,7 @@ async fn conclude(node: Arc<Node>, source: NodeId, intent: Arc<Intent>, committe
         Some(body) => {
             Box::pin(
                 coordinator
-                    .transfers
+                    .transfers()
                     .turnstile()
                     .pass_bytes(body.len(), applying),
             )
@@ -136,7 +136,7 @@ async fn apply(node: &Arc<Node>, source: NodeId, deltas: Vec<Delta>) -> bool {
     let (now_ms, mut later) = (node.env.now_ms(), Vec::new());
     deltas
         .chunks(16)
-        .for_each(|some| node.replica().look_at_deltas(some.iter()));
+        .for_each(|some| node.replica().reader().prefetch_deltas(some.iter()));
     for mut delta in deltas {
         acceptor::drop_overtaken_patches(node.replica(), &mut delta);
         let request = Request::Delta(DeltaRequest::Apply {

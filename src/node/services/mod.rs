@@ -78,8 +78,8 @@ impl RequestHandler for Node {
         }
         if self
             .coordinator
-            .scripts
-            .running
+            .scripts()
+            .running()
             .holding_one_of(|region| wants_rows_of(&request, region))
             .is_some()
         {

@@ -28,9 +28,9 @@ pub(super) fn answer_row(
     if node.replica().identity().is_amnesiac() {
         return now(Response::NonVoting);
     }
-    match node.replica().answer(region, row, dots) {
+    match node.replica().anti_entropy().answer(region, row, dots) {
         Ok(answer) => {
-            let transfers = &node.coordinator.transfers;
+            let transfers = node.coordinator.transfers();
             let answer = transfers.to_answer(from, Some(region), Response::Row(answer));
             stored(node, node.replica().submitted(region), answer)
         }
@@ -65,10 +65,20 @@ fn answer_at_once(
 ) -> Option<RowAnswer> {
     let is_free = node.replica().knows(*region)
         && !node.replica().identity().is_amnesiac()
-        && node.coordinator.scripts.running.holding(*region).is_none()
+        && node
+            .coordinator
+            .scripts()
+            .running()
+            .holding(*region)
+            .is_none()
         && !node
             .coordinator
-            .transfers
+            .transfers()
             .are_keys_taken(*region, &|| KeySet::of_row(row));
-    is_free.then(|| node.replica().answer(*region, row, dots).ok())?
+    is_free.then(|| {
+        node.replica()
+            .anti_entropy()
+            .answer(*region, row, dots)
+            .ok()
+    })?
 }

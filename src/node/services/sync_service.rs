@@ -26,9 +26,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         SyncRequest::Row { region, row, dots } => rows::answer_row(node, from, region, &row, &dots),
         SyncRequest::Rows(questions) => rows::answer_rows(node, &questions),
         SyncRequest::Roots(partitions) => {
-            let all = partitions
-                .iter()
-                .flat_map(|p| node.replica().digests(node.options.databases, *p));
+            let all = partitions.iter().flat_map(|p| {
+                node.replica()
+                    .anti_entropy()
+                    .digests(node.options.databases, *p)
+            });
             now(Response::Roots {
                 regions: all.collect(),
                 votes: node.health().votes,
@@ -36,9 +38,11 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
         }
         SyncRequest::Snapshot(region) => snapshot(node, region),
         SyncRequest::Leaves { region, branches } => {
-            let leaves = branches
-                .iter()
-                .flat_map(|branch| node.replica().leaves(region, usize::from(*branch)));
+            let leaves = branches.iter().flat_map(|branch| {
+                node.replica()
+                    .anti_entropy()
+                    .leaves(region, usize::from(*branch))
+            });
             now(Response::Leaves(leaves.collect()))
         }
         SyncRequest::Compare {
@@ -55,20 +59,21 @@ pub(super) fn answer(node: &Arc<Node>, from: NodeId, request: SyncRequest) -> Pe
             let replica = node.replica().clone();
             respond_blocking(node, move || {
                 replica
+                    .anti_entropy()
                     .held(region, &leaves, &from, &due)
                     .map(Response::Held)
             })
         }
-        SyncRequest::Incarnation(region) => {
-            now(Response::Number(node.replica().incarnation(region)))
-        }
+        SyncRequest::Incarnation(region) => now(Response::Number(
+            node.replica().anti_entropy().incarnation(region),
+        )),
         SyncRequest::Pull(region) => node.handoff.clone().pull(from, region).boxed(),
     }
 }
 
 fn snapshot(node: &Node, region: Region) -> PendingResponse {
     let committer = node.replica().committer().clone();
-    match node.replica().snapshot(region) {
+    match node.replica().anti_entropy().snapshot(region) {
         Ok((snapshot, ticket)) => async move {
             // Rows are read from the store later: it must have all that this clock says.
             match committer.wait(ticket).await {
@@ -94,7 +99,7 @@ fn compare(
         let read = to_read(rows_said(&key_ranges));
         let permit = node.coordinator.throttle.permit(work).await;
         let page = node.coordinator.throttle.page(work);
-        let compare = move || replica.compare(region, &key_ranges, page);
+        let compare = move || replica.anti_entropy().compare(region, &key_ranges, page);
         let found = blocking(&*node.env, compare).await;
         match found {
             Some(Ok(found)) => {
@@ -106,7 +111,7 @@ fn compare(
                 throttle
                     .take_rows_within(work, rows, bytes, node.options.peer_timeout)
                     .await;
-                let transfers = &node.coordinator.transfers;
+                let transfers = node.coordinator.transfers();
                 transfers.to_answer(from, Some(region), Response::Compared(found))
             }
             Some(Err(fault)) => refused(fault),

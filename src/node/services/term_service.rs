@@ -14,14 +14,14 @@ pub(super) fn answer(node: &Arc<Node>, request: TermRequest) -> PendingResponse 
     match request {
         TermRequest::Claim(claims) => grant(node, &claims),
         TermRequest::Written { region, dots } => {
-            let terms = node.coordinator.written_under(region, &dots);
+            let terms = node.coordinator.writer().written_under(region, &dots);
             now(terms.map_or_else(
                 || Response::Refused(PeerRefusal::TermsForgotten),
                 Response::Terms,
             ))
         }
         TermRequest::Writing(partitions) => now(Response::Terms(
-            node.coordinator.terms.with_slow_writes(&partitions),
+            node.coordinator.terms().with_slow_writes(&partitions),
         )),
     }
 }
@@ -34,7 +34,7 @@ fn grant(node: &Node, claims: &[(Partition, Term)]) -> PendingResponse {
             stored(node, ticket, Response::NonVoting)
         }
         Ok((terms, ticket)) => {
-            let leases = node.coordinator.given_leases.clone();
+            let leases = node.coordinator.given_leases().clone();
             let mut forbidden = terms.clone();
             forbidden.retain(|(partition, term)| leases.forbids(*partition, *term));
             let granted = stored(node, ticket, Response::Terms(terms));

@@ -16,7 +16,7 @@
 //! waiting for memory. A shard compares 96 bits. The chance that any of a trillion keys meets another one's entry among a billion is
 //! below 2⁻³², and without the cluster's secret nobody can search for such a pair.
 //!
-//! A command that needs several keys prefetches them ([`RowCache::look_at`]): a lookup takes two or more dependent memory loads, and
+//! A command that needs several keys prefetches them ([`RowCache::prefetch`]): a lookup takes two or more dependent memory loads, and
 //! taking a lock keeps the next lookup from starting meanwhile. With all locks taken first, the lookups overlap.
 
 use std::collections::VecDeque;

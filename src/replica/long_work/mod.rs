@@ -10,11 +10,11 @@
 //! ```
 //!
 //! Nobody has to know beforehand that work will be long. Whatever holds a region's lock counts the rows that it touches.
-//! Past a few milliseconds' worth, work that can start over is stopped, and goes on with a [reservation](super::reservation)
+//! Past a few milliseconds' worth, work that can start over is stopped, and goes on with a [reservation](crate::replica::long_work)
 //! of its keys. Other work keeps the lock, and so holds all keys of the region. Either is noted here. Its thread then hands
 //! its other tasks to the runtime, and requests for these keys wait without a thread.
 //!
-//! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](crate::base::headroom).
+//! Under `maxmemory` a client's command is also stopped when it grows beyond the [headroom](crate::memory).
 
 mod reservation;
 
@@ -29,10 +29,9 @@ use tokio::time::timeout;
 
 pub(super) use self::reservation::Access;
 pub use self::reservation::{Demand, Length};
-use crate::base::budget::CHANGED_ROW_BYTES;
-use crate::base::headroom::{Growth, HEADROOM, NoHeadroom};
 use crate::base::id::{Partition, Region};
 use crate::base::timeouts::storage::LONG_WORK_RECHECK;
+use crate::memory::{CHANGED_ROW_BYTES, Growth, HEADROOM, NoHeadroom};
 use crate::model::{Fault, KeySet};
 
 /// Bytes that take as long as a row.
@@ -255,7 +254,7 @@ impl Effort {
         Ok(())
     }
 
-    /// Notes all keys of the locked region as held. Work in several regions [`tells`](Held::tell) of itself in one of them.
+    /// Notes all keys of the locked region as held. Work in several regions [announces](Held::announce) itself in one of them.
     pub fn hold_region(&self, all: &Arc<LongWork>, announces: bool) {
         let mut long = self.long.borrow_mut();
         if let Some(region) = self.region.filter(|_| long.is_none()) {

@@ -73,7 +73,7 @@ pub(in crate::replica) struct Reservation<'a> {
 }
 
 impl RegionTable {
-    /// Does `work` on the keys that it names, and again each time that it was [stopped](super::long_work::Effort::stopped).
+    /// Does `work` on the keys that it names, and again each time that it was [stopped](super::Effort::stopped).
     /// Work that was stopped must change nothing.
     #[inline]
     pub(in crate::replica) fn within<T, E: From<Fault>>(

@@ -1,7 +1,7 @@
 //! A region as it is at one moment, for a backup.
 //!
 //! A copy is all that a sync could bring over: clock, clear, and every row that others may see. So taking one in is a
-//! sync whose other side is a file ([`Replica::restore_rows`], then [`Replica::join_copy`]), and siblings, counters and whatever
+//! sync whose other side is a file ([`AntiEntropy::restore_rows`](crate::replica::AntiEntropy::restore_rows), then [`AntiEntropy::join_copy`](crate::replica::AntiEntropy::join_copy)), and siblings, counters and whatever
 //! else concurrent changes left come back as they were.
 
 use bytes::Bytes;

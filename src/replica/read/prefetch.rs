@@ -33,7 +33,7 @@ impl RowReader<'_> {
         }
     }
 
-    /// Like [`Replica::look_at`], for keys whose tokens are known. Only `writes` need the Merkle leaves.
+    /// Like [`RowReader::prefetch`], for keys whose tokens are known. Only `writes` need the Merkle leaves.
     pub fn prefetch_keys(&self, db: Db, keys: &[(Token, &[u8])], writes: bool) {
         let mut row = Vec::with_capacity(128);
         for some in keys.chunks(AT_ONCE) {

@@ -70,7 +70,7 @@ impl Reclaimer<'_> {
             .collect()
     }
 
-    /// Root and hash of all that is known of a region: what [`Replica::forget_region`] compares.
+    /// Root and hash of all that is known of a region: what [`Reclaimer::forget_region`] compares.
     pub fn digest(&self, region: Region) -> (u128, u64) {
         self.regions.existing(region).map_or_else(
             || RegionState::default().digest_of_all(),
@@ -78,7 +78,7 @@ impl Reclaimer<'_> {
         )
     }
 
-    /// Forgets a region if its [`Replica::digest`] still equals `expected`; later changes have not
+    /// Forgets a region if its [`Reclaimer::digest`] still equals `expected`; later changes have not
     /// been handed off. Returns `None` if the digest differs, or the region is empty, pinned or
     /// `wanted` after all. `wanted` runs under the region's lock, so any later reader finds the
     /// region gone. Blocks while it lists the stored rows.

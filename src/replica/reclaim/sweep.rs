@@ -127,7 +127,7 @@ impl Reclaimer<'_> {
 
     /// Takes rows that the region's clear hides out of the store, `from` on, at most `limit` of them; answers where to go
     /// on, or none when there is nothing left to do. Neither counts nor digest change: they left those when they were
-    /// hidden (see rule 9 (digests)). `found` is what [`Replica::hidden_until`] said before the first of these looks: a
+    /// hidden (see rule 9 (digests)). `found` is what [`Reclaimer::hidden_until`] said before the first of these looks: a
     /// clear that came since hides rows that they may have missed.
     pub fn purge(
         &self,
@@ -162,7 +162,7 @@ impl Reclaimer<'_> {
         Ok(rows.last().map(|(row, _)| after(row)))
     }
 
-    /// Lets go of a region's clear if its clock covers it. To be called when all that [`Replica::purge`] did is in the
+    /// Lets go of a region's clear if its clock covers it. To be called when all that [`Reclaimer::purge`] did is in the
     /// store; a clear that came since stays.
     pub fn drop_clear(&self, region: Region) -> Result<(), Fault> {
         self.intake.check_takes(Intake::Removals)?;
@@ -237,7 +237,7 @@ impl Reclaimer<'_> {
             .map(|(row, _)| after(row)))
     }
 
-    /// What a key's clearings hide: what [`Replica::purge_key`] takes out, to be given to [`Replica::purged_key`].
+    /// What a key's clearings hide: what [`Reclaimer::purge_key`] takes out, to be given to [`Reclaimer::purged_key`].
     pub fn hidden_in(&self, region: Region, head: &Bytes) -> Result<Option<Clock>, Fault> {
         Ok(self
             .reader
@@ -318,7 +318,7 @@ impl Reclaimer<'_> {
             .store_rows(state, [(row.clone(), Arc::new(cell))])
     }
 
-    /// Whether sums are kept for a key. [`Replica::take_off`] is due once all owners know its
+    /// Whether sums are kept for a key. [`Replica::take_off`](crate::replica::Replica::take_off) is due once all owners know its
     /// tombstone, and this replica has all that they wrote before they did.
     pub fn keeps_seen(&self, region: Region, head: &Bytes) -> Result<bool, Fault> {
         let cell = self.reader.cell(region, head)?;

@@ -20,7 +20,7 @@ impl Overgrown {
 }
 
 impl Reclaimer<'_> {
-    /// Whether [`Replica::reclaim_room`] has anything to do.
+    /// Whether [`Reclaimer::reclaim_space`] has anything to do.
     pub fn has_space_to_reclaim(&self) -> bool {
         self.pages.has_garbage() || !self.overgrown.0.lock().is_empty()
     }

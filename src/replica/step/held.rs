@@ -8,11 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{MOST_RESERVED, StepEvaluator};
-use crate::base::budget::Budget;
 use crate::base::id::{Db, Region};
 use crate::base::stream_settings::StreamSettings;
 use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Moment, Text};
+use crate::memory::Budget;
 use crate::model::compact::CompactLimits;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::KeyId;

@@ -126,7 +126,7 @@ impl AntiEntropy<'_> {
         self.join_if(region, peer, (mine, theirs), |pulls| pulls.is_proven(peer))
     }
 
-    /// Like [`Replica::join`], for a copy of a region, such as a backup's. It needs no proof, since all its rows were merged
+    /// Like [`AntiEntropy::join`], for a copy of a region, such as a backup's. It needs no proof, since all its rows were merged
     /// and not only those that a comparison found.
     pub fn join_copy(
         &self,

@@ -76,7 +76,7 @@ impl AntiEntropy<'_> {
                 break;
             }
         }
-        // Read last: see [`Replica::compare`].
+        // Read last: see [`AntiEntropy::compare`].
         Ok(HeldVersions {
             rows,
             next,

@@ -46,7 +46,7 @@ impl Pulling {
             .map(read)
     }
 
-    /// Records that every version that was due has arrived. [`Replica::join`] insists on it.
+    /// Records that every version that was due has arrived. [`AntiEntropy::join`](crate::replica::AntiEntropy::join) insists on it.
     pub fn note_proven(&self) {
         let mut state = self.replica.regions.lock(self.region);
         state.syncs_in_flight.note_proven(&self.peer);

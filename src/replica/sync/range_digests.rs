@@ -108,7 +108,7 @@ impl RangeFindings {
 /// What to do next in a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// To ask the peer about these key ranges, ascending, and to let [`Comparison::hear`] the answer.
+    /// To ask the peer about these key ranges, ascending, and to let [`Comparison::receive`] the answer.
     Ask(Vec<Described>),
     /// Merge these rows with empty cells: the peer has seen versions of them, and holds none.
     Merge(LeafRows),

@@ -43,8 +43,8 @@ use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::waiting::Waits;
 use crate::env::Env;
 use crate::model::RowKey;
-use crate::model::look::kind_of_head;
-use crate::peer::{Awaited, Request, Response};
+use crate::model::key_reader::kind_of_head;
+use crate::peer::{Awaited, CommandRequest, Request, Response};
 use crate::replication::scripts::transaction::fingerprint;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{Coordinator, CoordinatorCore, Finished, Started, Task};
@@ -266,6 +266,7 @@ impl Waiters {
     fn head_of(&self, db: Db, key: &Bytes) -> Arc<Cell> {
         self.core
             .replica
+            .reader()
             .cell(self.core.region_of(db, key), &RowKey::head(db, key))
             .unwrap_or_default()
     }
@@ -403,9 +404,10 @@ impl Place {
                 .map(Result::ok)
                 .boxed(),
             None => {
-                let call = self
-                    .env
-                    .call(self.node, &Request::Await(self.awaited.clone()));
+                let call = self.env.call(
+                    self.node,
+                    &Request::Command(CommandRequest::Await(self.awaited.clone())),
+                );
                 call.map(|answer| match answer {
                     Ok(Response::Number(key)) => Some(key),
                     _ => None,
@@ -421,10 +423,10 @@ impl Drop for Place {
     fn drop(&mut self) {
         match &self.here {
             Some(queues) => queues.leave(self.who()),
-            None => drop(
-                self.env
-                    .call(self.node, &Request::Leave(self.awaited.waiter)),
-            ),
+            None => drop(self.env.call(
+                self.node,
+                &Request::Command(CommandRequest::Leave(self.awaited.waiter)),
+            )),
         }
     }
 }

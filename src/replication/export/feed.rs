@@ -204,7 +204,10 @@ impl Feed {
         let mut first = Vec::new();
         let mut second = Vec::new();
         for region in self.regions.iter().filter(|_| self.plan.snapshot) {
-            if let Some([one, other]) = replica.copy_region_twice(*region, tap.as_deref())? {
+            if let Some([one, other]) = replica
+                .reader()
+                .copy_region_twice(*region, tap.as_deref())?
+            {
                 first.push(one);
                 second.push(other);
             }

@@ -10,7 +10,7 @@ use crate::base::id::Db;
 use crate::causality::Cell;
 use crate::commands::core::operator::RestoredNames;
 use crate::commands::core::session::Quorum;
-use crate::model::look::Look;
+use crate::model::key_reader::KeyReader;
 use crate::model::{Fault, RowKey, summarize};
 use crate::replication::scripts::functions::LIBRARIES_KEY;
 use crate::replication::{Coordinator, Finished, Task, arguments};

@@ -13,8 +13,8 @@ use crate::commands::core::errors::SYNTAX;
 use crate::commands::core::notify::Events;
 use crate::commands::core::spec::{Group, Handler, Keys, Spec};
 use crate::commands::{Answer, Call, hyperloglog};
-use crate::model::look::ExportedElement;
-use crate::model::{Draft, Image, Look, View};
+use crate::model::key_reader::ExportedElement;
+use crate::model::{Draft, Image, KeyReader, View};
 use crate::replication::scripts::{script, transaction};
 use crate::replication::{evict, migrate};
 use crate::resp::Reply;
@@ -224,7 +224,9 @@ fn fill(call: &Call, draft: &mut Draft) -> Answer {
         draft.end_at(key, text, Deadline::At(ms))?;
     }
     let count = exported_elements.len();
-    draft.put_exported_elements(key, exported_elements)?;
+    draft
+        .editor()
+        .put_exported_elements(key, exported_elements)?;
     Ok(Reply::Int(count as i64))
 }
 

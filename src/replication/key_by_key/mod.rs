@@ -23,7 +23,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::element_export::{KeyOutline, internal, read_of};
-use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::{Db, Region};
 use crate::base::kind::Kind;
 use crate::causality::expiry::Deadline;
@@ -36,7 +35,8 @@ use crate::commands::set::{Operation, combine};
 use crate::commands::stream::Reading;
 use crate::commands::zset::Scored;
 use crate::commands::{Call, CommandError, Spec, bitmap, geo, hyperloglog, zset};
-use crate::model::look::{ExportedElement, ExportedElements, RowPage};
+use crate::memory::{Growth, HEADROOM};
+use crate::model::key_reader::{ExportedElement, ExportedElements, RowPage};
 use crate::model::name::name_of;
 use crate::model::score::to_value;
 use crate::model::{Fault, Image, RowKey, RowSource, View, summarize};

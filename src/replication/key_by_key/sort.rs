@@ -6,12 +6,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::{Fallback, encode_element};
-use crate::base::headroom::{Growth, HEADROOM};
 use crate::base::id::ActorId;
 use crate::base::kind::Kind;
 use crate::causality::{Dot, Position};
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::generic::sort::{Pattern, Sort};
+use crate::memory::{Growth, HEADROOM};
 use crate::replication::Finished;
 use crate::resp::Reply;
 

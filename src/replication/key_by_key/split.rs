@@ -6,9 +6,9 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use tokio::task::yield_now;
 
-use crate::base::headroom::HEADROOM;
 use crate::base::id::Region;
 use crate::commands::core::spec::{Combine, Flags, Keys};
+use crate::memory::HEADROOM;
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Task, arguments};
 use crate::resp::{Arguments, Reply};
 

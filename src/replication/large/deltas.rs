@@ -111,7 +111,12 @@ async fn fetch_patched(
     patches: Vec<Dot>,
 ) -> Result<(), SyncError> {
     let env = &coordinator.env;
-    let own = coordinator.replica.cell(region, row)?.dots().collect();
+    let own = coordinator
+        .replica
+        .reader()
+        .cell(region, row)?
+        .dots()
+        .collect();
     let mut delta = coordinator.syncs.ask_row(from, region, row, own).await?;
     let transfers = &coordinator.transfers;
     transfers

@@ -8,11 +8,11 @@ use tokio::task::yield_now;
 
 use super::TransferError;
 use super::lines::LinePlace;
-use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region};
 use crate::causality::text::Loan;
 use crate::commands::CommandError;
 use crate::env::blocking;
+use crate::memory::HEADROOM;
 use crate::model::{Delta, Fault, KeySet};
 use crate::peer::response::{refuse, refused};
 use crate::peer::{CommandRequest, PeerRefusal, PendingResponse, Request, Response};

@@ -35,9 +35,9 @@ pub use self::progress_reports::{Progress, ProgressGuard};
 pub use self::receiving::{TransferError, Versions};
 use super::CoordinatorCore;
 use super::scripts::running::Runnings;
-use super::turnstile::Turnstile;
 use crate::base::id::Region;
 use crate::base::timeouts;
+use crate::memory::Turnstile;
 use crate::model::KeySet;
 
 /// Lends and fetches what is large.

@@ -11,14 +11,13 @@ use tokio::time::sleep;
 
 use super::Transfers;
 use super::lines::LinePlace;
-use crate::base::budget::Share;
-use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts;
 use crate::causality::cell::texts_of;
 use crate::causality::text::{LargeText, Loan};
 use crate::causality::{Dot, Text};
 use crate::env::blocking;
+use crate::memory::{HEADROOM, Share};
 use crate::model::text::parts_of;
 use crate::model::{Delta, Fault};
 use crate::peer::{FetchRequest, Response};

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::length_ms;
 use crate::base::id::{NodeId, Partition, Term};
 use crate::base::invariant::check;
-use crate::peer::{Leased, Request, Response};
+use crate::peer::{Leased, Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
 
 /// The latest lease of each partition.
@@ -140,7 +140,10 @@ impl GivenLeases {
             let leases = terms.iter().filter_map(|it| self.against(it.0, it.1));
             self.left_until(leases.map(|lease| lease.until_ms).max()?)
         };
-        let call = self.core.env.call(holder, &Request::Claim(terms.clone()));
+        let call = self
+            .core
+            .env
+            .call(holder, &Request::Term(TermRequest::Claim(terms.clone())));
         if let Ok(Ok(Response::Terms(known))) = timeout(left().unwrap_or_default(), call).await {
             for (partition, known) in known {
                 let is_given_up = |it: &mut GivenLease| it.holder == holder && it.term < known;

@@ -14,7 +14,7 @@ use crate::base::id::{Db, NodeId, Region, Term};
 use crate::base::timeouts::replication::{CLEAR, CLEAR_BACKOFF, CLEAR_CALL, CLEAR_START};
 use crate::causality::Dot;
 use crate::model::Delta;
-use crate::peer::{Request, Response};
+use crate::peer::{CommandRequest, Request, Response};
 use crate::replication::step::flush;
 use crate::replication::write::fan_out::{FanOut, FanOutResult, Replicator, Under};
 use crate::replication::{Coordinator, CoordinatorCore, Finished};
@@ -97,10 +97,10 @@ impl Clearer<'_> {
         let until_ms = self
             .coordinator
             .until(node, CLEAR_START.of(self.core.timeout), until_ms);
-        let call = self
-            .core
-            .env
-            .call(node, &Request::Clear { regions, until_ms });
+        let call = self.core.env.call(
+            node,
+            &Request::Command(CommandRequest::Clear { regions, until_ms }),
+        );
         let this = self.coordinator.clone();
         async move {
             let timeout = CLEAR_CALL.of(this.timeout);

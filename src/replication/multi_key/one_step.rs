@@ -7,13 +7,13 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Region};
 use crate::base::limits::MAX_KEY_BYTES;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
 use crate::commands::core::session::{ClientMode, Quorum};
 use crate::commands::core::spec::Handler;
 use crate::commands::{Call, CommandError};
+use crate::memory::HEADROOM;
 use crate::model::{Fault, KeySet};
 use crate::replica::{Demand, StepScope};
 use crate::replication::pubsub::events::Noted;
@@ -70,7 +70,7 @@ impl MultiKey<'_> {
         let Some(regions) = self.named_regions(&calls) else {
             return otherwise(task);
         };
-        let keys = LazyCell::new(|| self.core.key_set(&task));
+        let keys = LazyCell::new(|| task.key_set());
         let keys = || KeySet::clone(&keys);
         if self.is_held_up(&task, &regions, &keys) {
             let (this, keys, task) = (self.coordinator.clone(), keys(), task.clone());
@@ -96,7 +96,8 @@ impl MultiKey<'_> {
         if is_command {
             self.core
                 .replica
-                .look_at(task.db, task.call().keys().take(MOST_PREFETCHED));
+                .reader()
+                .prefetch(task.db, task.call().keys().take(MOST_PREFETCHED));
         }
         let scope = StepScope {
             db: task.db,
@@ -108,7 +109,7 @@ impl MultiKey<'_> {
             regions,
             demand: Demand {
                 keys: &keys,
-                length: self.core.length_of(&task),
+                length: task.length(&self.core.replica),
                 may_refuse: true,
             },
             now: &|| self.core.env.now_ms(),
@@ -182,7 +183,8 @@ impl MultiKey<'_> {
             self.coordinator.scripts.running(),
             self.core.replica.long_work(),
         );
-        self.coordinator.feeds.gate.is_closed() && matches!(task.spec.in_step(), Handler::Write(_))
+        self.coordinator.feeds.gate().is_closed()
+            && matches!(task.spec.in_step(), Handler::Write(_))
             || running
                 .holding_one_of(|held| regions.contains(&held))
                 .is_some()
@@ -197,10 +199,13 @@ impl MultiKey<'_> {
         keys: &KeySet,
     ) -> Result<(), CommandError> {
         while self.is_held_up(task, regions, &|| keys.clone()) {
-            self.coordinator.feeds.gate.pass().await;
+            self.coordinator.feeds.gate().pass().await;
             for region in regions {
                 self.coordinator.scripts.running().wait_for(*region).await?;
-                self.coordinator.await_keys(*region, || keys.clone()).await;
+                self.coordinator
+                    .transfers
+                    .await_keys(*region, || keys.clone())
+                    .await;
             }
         }
         Ok(())
@@ -216,6 +221,7 @@ impl MultiKey<'_> {
                 let reply = self
                     .core
                     .replica
+                    .evaluator()
                     .view_step(scope, |view| read(&task.call(), view))?;
                 trace::note(Step::Evaluated);
                 // The reply shares its values with the cache, and takes their memory only when it is encoded.
@@ -236,20 +242,24 @@ impl MultiKey<'_> {
     ) -> Result<Started, CommandError> {
         let mut noted = Noted::default();
         let writer = task.quorum.writer.map(Attribution::to);
-        let done = self.core.replica.update_step(scope, |draft| {
+        let done = self.core.replica.evaluator().update_step(scope, |draft| {
             trace::note(Step::Locked);
             let reply = self
                 .coordinator
                 .evaluator
                 .change(&task.call(), command, draft, &mut noted);
             // An export may have copied some of its regions before it locked them.
-            if self.coordinator.feeds.gate.is_closed() {
+            if self.coordinator.feeds.gate().is_closed() {
                 return Err(Fault::Stopped.into());
             }
             reply.map(|reply| {
                 (
                     reply,
-                    draft.changed_collections().cloned().collect::<Vec<_>>(),
+                    draft
+                        .working_set()
+                        .changed_collections()
+                        .cloned()
+                        .collect::<Vec<_>>(),
                 )
             })
         });

@@ -12,7 +12,6 @@ use tokio::time::{Instant, timeout};
 
 use super::sweep_error::SweepError;
 use crate::base::glob;
-use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, NodeId, Partition, Region};
 use crate::base::kind::Kind;
 use crate::base::timeouts::replication::{SCAN_PAGE, STEP};
@@ -20,8 +19,9 @@ use crate::cluster::ClusterView;
 use crate::commands::core::errors::DB_OUT_OF_RANGE;
 use crate::commands::core::spec::ClusterCall;
 use crate::env::blocking;
+use crate::memory::HEADROOM;
 use crate::model::RowKey;
-use crate::peer::{Request, Response};
+use crate::peer::{CommandRequest, Request, Response};
 use crate::replica::Tally;
 use crate::replication::step::{swap, takeover};
 use crate::replication::{ConnectionWrites, Coordinator, CoordinatorCore, Finished, Task};
@@ -348,12 +348,12 @@ impl KeyScanner<'_> {
         }
         let call = self.core.env.call(
             node,
-            &Request::Scan {
+            &Request::Command(CommandRequest::Scan {
                 region,
                 from,
                 count,
                 of,
-            },
+            }),
         );
         match self
             .core
@@ -391,7 +391,9 @@ impl KeyScanner<'_> {
         let replica = self.core.replica.clone();
         self.core.await_stored().await?;
         let scanned = blocking(&*self.core.env, move || {
-            replica.scan(region, token, count as usize, now, of)
+            replica
+                .reader()
+                .scan(region, token, count as usize, now, of)
         })
         .await;
         let (keys, next) = scanned.ok_or(SweepError::Stopping)??;
@@ -465,7 +467,10 @@ impl KeyScanner<'_> {
                     if node == self.core.view.load().me {
                         return self.tally_here(&regions).await.ok();
                     }
-                    let call = self.core.env.call(node, &Request::Tally(regions));
+                    let call = self
+                        .core
+                        .env
+                        .call(node, &Request::Command(CommandRequest::Tally(regions)));
                     match self.core.within(None, self.core.timeout, call).await {
                         Ok(Ok(Response::Tally(tally))) => Some(tally),
                         _ => None,
@@ -576,7 +581,7 @@ impl KeyScanner<'_> {
     async fn held_at(self, node: NodeId, region: Region, key: &Bytes) -> Option<Vec<String>> {
         let row = RowKey::head(region.db, key);
         if node == self.core.view.load().me {
-            let cell = self.core.replica.cell(region, &row).ok()?;
+            let cell = self.core.replica.reader().cell(region, &row).ok()?;
             return Some(cell.dots().map(|dot| dot.to_string()).collect());
         }
         let asking = self

@@ -38,7 +38,7 @@ impl Publisher {
         is_meant: impl Fn(Region) -> bool,
     ) -> Result<(), Fault> {
         for head in draft.expired_keys(is_meant) {
-            draft.save();
+            draft.editor().save();
             draft.reap_all(head)?;
             if self.classes().any() {
                 noted.events.extend(events::of_reaping(draft));

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use self::publish::Audience;
 use super::CoordinatorCore;
-use crate::base::budget::Budget;
+use crate::memory::Budget;
 
 /// Sends messages, keyspace events and `MONITOR` lines to the subscribers of all nodes.
 pub struct Publisher {

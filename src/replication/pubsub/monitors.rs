@@ -10,9 +10,9 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
 use super::Publisher;
-use crate::base::headroom::HEADROOM;
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::MONITOR_LINES;
+use crate::memory::HEADROOM;
 use crate::peer::{Request, Response, ServerRequest};
 
 /// The longest line that is sent to a peer.

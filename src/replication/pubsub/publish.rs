@@ -18,7 +18,7 @@ use crate::base::id::Db;
 use crate::commands::Call;
 use crate::commands::node::pubsub::{Listening, News};
 use crate::metrics;
-use crate::peer::{Request, Response};
+use crate::peer::{ClientRequest, Request, Response};
 use crate::resp::Reply;
 
 /// The subscribers of this node.
@@ -54,7 +54,7 @@ impl Publisher {
         let here = self.deliver(&news);
         let view = self.core.view.load();
         if !view.is_alone() {
-            let request = Request::Publish(news);
+            let request = Request::Client(ClientRequest::Publish(news));
             let others = view.nodes.keys().filter(|node| **node != view.me);
             others.for_each(|node| drop(self.core.env.call(*node, &request)));
         }
@@ -88,7 +88,7 @@ impl Publisher {
     /// only subscribers that can be reached now count.
     pub(in crate::replication) async fn listening(&self, asked: &Listening) -> Reply {
         let here = self.listening_here(asked);
-        let request = Request::Listening(asked.clone());
+        let request = Request::Client(ClientRequest::Listening(asked.clone()));
         let answers = self.core.ask_all(&request).await.into_iter();
         let answers = answers.filter_map(|answer| match answer {
             Response::Reply { reply, .. } => Some(reply),

@@ -12,7 +12,7 @@ use crate::metrics;
 use crate::model::Fault;
 use crate::model::text::parts_of;
 use crate::replica::Replica;
-use crate::replication::transfer::Transfers;
+use crate::replication::large::Transfers;
 use crate::replication::{Coordinator, CoordinatorCore};
 use crate::storage::DamagedPart;
 
@@ -54,7 +54,9 @@ impl ValueScrubber<'_> {
         for region in self.core.replica.regions().collect::<Vec<_>>() {
             let mut next = Some(Bytes::new());
             while let Some(from) = next {
-                let found = self.on_disk(move |it| it.large_rows(region, from)).await?;
+                let found = self
+                    .on_disk(move |it| it.anti_entropy().large_rows(region, from))
+                    .await?;
                 self.note_scrubbed(found.bytes).await;
                 for (row, parts) in found.rows {
                     let is_due = scope == ValueScope::All || !parts.is_empty();
@@ -84,7 +86,10 @@ impl ValueScrubber<'_> {
     async fn is_intact(self, region: Region, row: &Bytes) -> Result<bool, Fault> {
         let (row, damage) = (row.clone(), self.core.replica.damage());
         let mut is_intact = true;
-        for text in self.on_disk(move |it| it.open_large(region, &row)).await? {
+        for text in self
+            .on_disk(move |it| it.anti_entropy().open_large(region, &row))
+            .await?
+        {
             for part in parts_of(0..text.len(), self.core.replica.pages().sizes().part) {
                 let (text, failed_reads) = (text.clone(), damage.failed_reads());
                 match self.on_disk(move |_| Ok(text.read(part)?)).await {
@@ -127,7 +132,7 @@ impl ValueScrubber<'_> {
         let copies: Vec<_> = changes.flat_map(|(_, change)| change.new).collect();
         let row = row.clone();
         Ok(self
-            .on_disk(move |it| it.mend(region, row, &copies))
+            .on_disk(move |it| it.anti_entropy().repair_values(region, row, &copies))
             .await?)
     }
 

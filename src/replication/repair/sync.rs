@@ -22,10 +22,10 @@ use crate::causality::Dot;
 use crate::env::{CallError, blocking};
 use crate::metrics;
 use crate::model::{Delta, Fault, RowKey};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{Comparison, KeyRange, LeafRows, Pinned, Pulling, Snapshot, weigh};
+use crate::replication::large::{TransferError, Transfers};
 use crate::replication::lease::HeldLeases;
-use crate::replication::transfer::{TransferError, Transfers};
 use crate::replication::write::term::HeldTerms;
 use crate::replication::{CoordinatorCore, GrantedTerm};
 use crate::storage::StoreError;
@@ -207,8 +207,11 @@ impl Syncs {
     /// Whether this node now has all that a replica has. Clocks tell that: a stand-in's digest always differs.
     async fn pull_replica(&self, peer: NodeId, region: Region) -> bool {
         let reading = async {
-            let Ok(Response::Snapshot(theirs)) =
-                self.core.env.call(peer, &Request::Snapshot(region)).await
+            let Ok(Response::Snapshot(theirs)) = self
+                .core
+                .env
+                .call(peer, &Request::Sync(SyncRequest::Snapshot(region)))
+                .await
             else {
                 return false;
             };
@@ -390,7 +393,10 @@ impl Syncs {
         pulled: &mut Pulled,
     ) -> Result<(), SyncError> {
         let Response::Roots { regions, votes } = self
-            .ask_peer(peer, &Request::Roots(partitions.to_vec()))
+            .ask_peer(
+                peer,
+                &Request::Sync(SyncRequest::Roots(partitions.to_vec())),
+            )
             .await?
         else {
             return Err(SyncError::Away);
@@ -445,8 +451,11 @@ impl Syncs {
         region: Region,
         work: Work,
     ) -> Result<Brought, SyncError> {
-        let incarnation = self.core.replica.incarnation(region);
-        let theirs = match self.ask_peer(peer, &Request::Snapshot(region)).await? {
+        let incarnation = self.core.replica.anti_entropy().incarnation(region);
+        let theirs = match self
+            .ask_peer(peer, &Request::Sync(SyncRequest::Snapshot(region)))
+            .await?
+        {
             Response::Snapshot(snapshot) => Arc::new(snapshot),
             _ => return Err(SyncError::Away),
         };
@@ -463,11 +472,18 @@ impl Syncs {
                     .map(|row| self.compare_row(peer, region, row)),
             )
             .await?;
-            let Response::Number(now) = self.ask_peer(peer, &Request::Incarnation(region)).await?
+            let Response::Number(now) = self
+                .ask_peer(peer, &Request::Sync(SyncRequest::Incarnation(region)))
+                .await?
             else {
                 return Err(SyncError::Away);
             };
-            match self.core.replica.join(region, &theirs, incarnation, now)? {
+            match self
+                .core
+                .replica
+                .anti_entropy()
+                .join(region, &theirs, incarnation, now)?
+            {
                 Some(ticket) => break ticket,
                 None if pulling.is_doubtful() => {}
                 None => return Err(SyncError::Changed),
@@ -491,19 +507,19 @@ impl Syncs {
         differed: &[(u16, u128)],
     ) -> Result<(), SyncError> {
         let due = pulling.due();
-        let leaves = self.core.replica.unlike(region, differed);
+        let leaves = self.core.replica.anti_entropy().unlike(region, differed);
         if due.is_empty() || leaves.is_empty() {
             return Ok(());
         }
         let mut missing = Vec::new();
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
-            let request = Request::Held {
+            let request = Request::Sync(SyncRequest::Held {
                 region,
                 leaves: leaves.clone(),
                 from: from.clone(),
                 due: due.clone(),
-            };
+            });
             let Response::Held(held) = self.ask_peer(peer, &request).await? else {
                 return Err(SyncError::Away);
             };
@@ -520,7 +536,7 @@ impl Syncs {
             return Ok(());
         }
         let count = missing.len();
-        self.core.replica.note_missed(count);
+        self.core.replica.anti_entropy().note_missed(count);
         tracing::error!(
             "{region}: {count} rows of node {peer} had not come: nothing is concluded, it is compared anew"
         );
@@ -543,7 +559,13 @@ impl Syncs {
         region: Region,
         row: &Bytes,
     ) -> Result<(), SyncError> {
-        let dots = self.core.replica.cell(region, row)?.dots().collect();
+        let dots = self
+            .core
+            .replica
+            .reader()
+            .cell(region, row)?
+            .dots()
+            .collect();
         let mut delta = self.ask_row(peer, region, row, dots).await?;
         let _turn = self
             .transfers
@@ -563,11 +585,11 @@ impl Syncs {
         row: &Bytes,
         dots: Vec<Dot>,
     ) -> Result<Delta, SyncError> {
-        let request = Request::Row {
+        let request = Request::Sync(SyncRequest::Row {
             region,
             row: row.clone(),
             dots,
-        };
+        });
         match self.ask_peer(peer, &request).await? {
             Response::Row(answer) => Ok(Delta::of_row(region, row.clone(), answer.change)),
             _ => Err(SyncError::Away),
@@ -582,7 +604,7 @@ impl Syncs {
         theirs: &Arc<Snapshot>,
         work: Work,
     ) -> Result<(Brought, Vec<(u16, u128)>), SyncError> {
-        let mine = self.core.replica.branches(region);
+        let mine = self.core.replica.anti_entropy().branches(region);
         let branches: Vec<u8> = (0..theirs.branches.len())
             .filter(|at| mine.get(*at) != theirs.branches.get(*at))
             .map(|at| at as u8)
@@ -593,10 +615,10 @@ impl Syncs {
         let hashes = match self
             .ask_peer(
                 peer,
-                &Request::Leaves {
+                &Request::Sync(SyncRequest::Leaves {
                     region,
                     branches: branches.clone(),
-                },
+                }),
             )
             .await?
         {
@@ -607,7 +629,11 @@ impl Syncs {
         self.core.await_stored().await.map_err(store_fault)?;
         let mut differing: Vec<(u16, u128)> = Vec::new();
         for (branch, theirs) in branches.iter().zip(hashes.chunks(LEAVES_PER_BRANCH)) {
-            let mine = self.core.replica.leaves(region, usize::from(*branch));
+            let mine = self
+                .core
+                .replica
+                .anti_entropy()
+                .leaves(region, usize::from(*branch));
             let leaves = theirs
                 .iter()
                 .enumerate()
@@ -619,9 +645,12 @@ impl Syncs {
                 )
             }));
         }
-        let key_ranges = differing
-            .iter()
-            .map(|(leaf, _)| self.core.replica.key_range_of_leaf(region, *leaf));
+        let key_ranges = differing.iter().map(|(leaf, _)| {
+            self.core
+                .replica
+                .anti_entropy()
+                .key_range_of_leaf(region, *leaf)
+        });
         let brought = self
             .merge_key_ranges((peer, work), region, Comparison::of(key_ranges), theirs)
             .await?;
@@ -639,7 +668,10 @@ impl Syncs {
         if heads.is_empty() {
             return Ok(());
         }
-        let theirs = match self.ask_peer(peer, &Request::Snapshot(region)).await? {
+        let theirs = match self
+            .ask_peer(peer, &Request::Sync(SyncRequest::Snapshot(region)))
+            .await?
+        {
             Response::Snapshot(snapshot) => Arc::new(snapshot),
             _ => return Err(SyncError::Away),
         };
@@ -681,7 +713,9 @@ impl Syncs {
         let (count, bytes) = weigh(&rows);
         let permit = self.core.throttle.permit(work).await;
         let merged = blocking(&*self.core.env, move || {
-            replica.merge_rows(region, &rows, theirs.known())
+            replica
+                .anti_entropy()
+                .merge_rows(region, &rows, theirs.known())
         })
         .await;
         permit.moved(count, bytes);
@@ -690,9 +724,12 @@ impl Syncs {
 
     /// Roots and clock hashes of this node's regions of some partitions.
     pub fn digests(&self, partitions: &[Partition]) -> BTreeMap<Region, (u128, u64)> {
-        let all = partitions
-            .iter()
-            .flat_map(|partition| self.core.replica.digests(self.core.databases, *partition));
+        let all = partitions.iter().flat_map(|partition| {
+            self.core
+                .replica
+                .anti_entropy()
+                .digests(self.core.databases, *partition)
+        });
         all.map(|(region, root, clock)| (region, (root, clock)))
             .collect()
     }

@@ -23,7 +23,7 @@ use crate::env::Env;
 use crate::lua::Overseer;
 use crate::model::Fault;
 use crate::replica::Busy;
-use crate::replication::under_way::{Progress, UnderWay};
+use crate::replication::large::{Progress, ProgressGuard};
 use crate::resp::Reply;
 
 const KILLED: [&str; 2] = [
@@ -50,7 +50,7 @@ pub struct Running {
     /// When it next makes sure that others go on with its thread's work, in milliseconds since it began.
     aside: AtomicU64,
     /// Keeps other nodes waiting for it, and for the commands behind it.
-    in_progress: Mutex<Option<UnderWay>>,
+    in_progress: Mutex<Option<ProgressGuard>>,
     all: Arc<All>,
     env: Arc<dyn Env>,
 }
@@ -71,7 +71,7 @@ struct All {
 }
 
 /// The scripts that run on a node.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Runnings(Arc<All>);
 
 /// Keeps a script listed as running until it is dropped.
@@ -119,7 +119,7 @@ impl Running {
             self.aside.store(ran_ms * 2, Ordering::Relaxed);
             self.env.step_aside();
             if let Some(progress) = self.all.progress.get()
-                && progress.is_worth_a_sign(self.duration())
+                && progress.is_worth_reporting(self.duration())
             {
                 // Across coordinators it holds no region here. Steps wait for a sign in any.
                 let any = Region {

@@ -31,7 +31,7 @@ use crate::commands::scripting::{AboutScripts, NO_SCRIPT, NO_SCRIPT_TO_SHOW, Not
 use crate::commands::{Answer, Call, CommandError};
 use crate::lua::{self, Overseer, Permissions, Program};
 use crate::model::Draft;
-use crate::peer::Request;
+use crate::peer::{ClientRequest, Request};
 use crate::replication::{Coordinator, Finished, Started, Task, arguments};
 use crate::resp::Reply;
 
@@ -510,7 +510,10 @@ impl ScriptCatalog<'_> {
 
     /// Tells all nodes that are live; what they answer.
     async fn notice(self, notice: Notice) -> Vec<Finished> {
-        let answers = self.coordinator.ask_all(&Request::Scripts(notice)).await;
+        let answers = self
+            .coordinator
+            .ask_all(&Request::Client(ClientRequest::Scripts(notice)))
+            .await;
         let finished = |answer| Finished::received(answer, identity);
         answers.into_iter().filter_map(finished).collect()
     }

@@ -32,7 +32,7 @@ use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler, KeySearch, Keys, Spec};
 use crate::commands::transactions::WatchedKey;
 use crate::commands::{Answer, Call, CommandError, resolve};
-use crate::model::look::kind_of_head;
+use crate::model::key_reader::kind_of_head;
 use crate::model::{Draft, RowKey, View};
 use crate::replication::{Coordinator, Finished, Task, WriteCommand, arguments};
 use crate::resp::{Arguments, Reply};
@@ -236,7 +236,7 @@ pub(in crate::replication) fn perform(
             }
             continue;
         }
-        draft.save();
+        draft.editor().save();
         let answer = inner(args).and_then(|spec| {
             let call = Call { spec, args };
             match spec.in_step() {
@@ -252,7 +252,7 @@ pub(in crate::replication) fn perform(
             ) => return Err(ended),
             Err(ended) if script::named(args).is_some() => return Err(ended),
             Err(refused) => {
-                draft.go_back();
+                draft.editor().go_back();
                 refused.into_reply()
             }
         });

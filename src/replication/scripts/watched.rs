@@ -90,7 +90,12 @@ impl Watched {
         noted: &mut Vec<(Bytes, u128)>,
     ) {
         let is_unchanged = |became: &Became| has_changed_nothing(call.spec, became, draft.now());
-        for became in draft.changed_since().into_iter().filter(is_unchanged) {
+        for became in draft
+            .working_set()
+            .changed_since()
+            .into_iter()
+            .filter(is_unchanged)
+        {
             let hash = |row, cell| replica.row_hash(row, cell);
             let by = became.rows.iter().fold(0, |by, (row, before, after)| {
                 by ^ hash(row, before) ^ hash(row, after)

@@ -171,7 +171,7 @@ async fn gather(
         .collect::<Vec<_>>()
     {
         takeover::await_region(coordinator, region).await;
-        digests.push((region, replica.digest(region)));
+        digests.push((region, replica.reclaimer().digest(region)));
     }
     coordinator.await_stored().await.ok()?;
     Some(StepResponse::Gathered {
@@ -219,14 +219,17 @@ pub(super) async fn apply(
         .map(|delta| coordinator.begin_large(delta.region));
     deltas
         .chunks(16)
-        .for_each(|some| coordinator.replica.look_at_deltas(some.iter()));
+        .for_each(|some| coordinator.replica.reader().prefetch_deltas(some.iter()));
     for delta in deltas {
         coordinator
             .scripts
             .running()
             .until_released(delta.region)
             .await;
-        coordinator.await_keys(delta.region, || delta.keys()).await;
+        coordinator
+            .transfers
+            .await_keys(delta.region, || delta.keys())
+            .await;
         let _writer = writer.map(Attribution::to);
         coordinator.replica.apply(delta, now, false)?;
     }
@@ -241,7 +244,7 @@ pub fn drop_overtaken_patches(replica: &Replica, delta: &mut Delta) {
         let base = text.patch()?.base?;
         let is_gone = !replica.has(region, dot)
             && replica.has(region, base)
-            && !replica.cell(region, row).ok()?.holds(base);
+            && !replica.reader().cell(region, row).ok()?.holds(base);
         is_gone.then(|| row.clone())
     });
     let overtaken: BTreeSet<_> = overtaken.collect();

@@ -20,23 +20,23 @@ use super::entry::{self, LOCKED, NO_TAKEOVER};
 use super::locks::Mode;
 use super::runner::{Ended, LockDeadline, Runner};
 use super::{resend, round};
-use crate::base::headroom::HEADROOM;
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::REMOTE_READS;
 use crate::causality::{Dot, Moment};
 use crate::commands::Answer;
 use crate::commands::core::outcome::{CommandOutcome, Obstacle};
+use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::draft::RegionChanges;
 use crate::model::intent::{Part, delta_of, mark};
 use crate::model::{Draft, Fault, RowKey, RowSource, Visible};
 use crate::peer::{Action, Query};
 use crate::replica::ROW_BYTES;
+use crate::replication::large::ProgressGuard;
 use crate::replication::load::Entered;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::script;
 use crate::replication::trace::{self, Step, Trace};
-use crate::replication::under_way::UnderWay;
 use crate::replication::write::WriteError;
 use crate::replication::{Coordinator, Finished, Started, Task};
 
@@ -225,10 +225,13 @@ impl Run<'_> {
             return Err(Ended::with(resend::other_term(term)));
         }
 
-        let moment = coordinator.replica.moment(coordinator.env.now_ms());
+        let moment = coordinator
+            .replica
+            .evaluator()
+            .moment(coordinator.env.now_ms());
         let (mut reserved, locked) = (BTreeMap::new(), Instant::now());
         while locked.elapsed() < REMOTE_READS.of(coordinator.timeout) {
-            if coordinator.progress.is_worth_a_sign(locked.elapsed()) {
+            if coordinator.progress.is_worth_reporting(locked.elapsed()) {
                 coordinator.progress.advance(self.home);
             }
             let Some(evaluated) = self.evaluate(moment)? else {
@@ -348,7 +351,7 @@ impl Run<'_> {
         }
     }
 
-    fn note_if_long(&self) -> Option<UnderWay> {
+    fn note_if_long(&self) -> Option<ProgressGuard> {
         let rows = self.task.args.len() + self.runner.rows.bytes / ROW_BYTES.min(128);
         self.coordinator
             .replica
@@ -390,7 +393,7 @@ impl Run<'_> {
                     })?;
                 Ok(answer)
             });
-        let heads = draft.changed_collections().cloned().collect();
+        let heads = draft.working_set().changed_collections().cloned().collect();
         let mut changes = if performed.is_ok() {
             draft.finish_regions()
         } else {

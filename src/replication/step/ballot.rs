@@ -16,16 +16,16 @@ use tokio::time::Instant;
 
 use super::calls::{self, call};
 use super::{acceptor, forget, verdict};
-use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region};
 use crate::base::timeouts::replication::{OUTCOME, STAND_IN_AFTER};
 use crate::cluster::ClusterView;
 use crate::commands::core::caching::WriterId;
 use crate::commands::core::session::Quorum;
+use crate::memory::COUNTED_FROM;
 use crate::metrics::{self, Acknowledged};
 use crate::model::intent::{Intent, Part};
 use crate::model::{Delta, Fault};
-use crate::peer::{Request, StepRequest, StepResponse};
+use crate::peer::{DeltaRequest, Request, StepRequest, StepResponse};
 use crate::replica::Rejection;
 use crate::replication::trace::{self, Step};
 use crate::replication::write::WriteError;
@@ -289,7 +289,12 @@ impl Drop for Ballot {
         if self.is_undecided {
             self.resign();
             let parts = self.proposals.iter().flat_map(|it| it.intent.parts());
-            parts.for_each(|part| self.coordinator.replica.close_shares(part.region));
+            parts.for_each(|part| {
+                self.coordinator
+                    .replica
+                    .evaluator()
+                    .close_shares(part.region)
+            });
         }
         if let Some(first) = &self.first {
             self.coordinator.steps.ballots.0.lock().remove(first);
@@ -387,7 +392,7 @@ impl Proposal {
         matches!(
             coordinator
                 .progress
-                .patiently(None, deadline, collecting)
+                .timeout_at(None, deadline, collecting)
                 .await,
             Ok(Some(()))
         )
@@ -501,7 +506,7 @@ impl Proposal {
             .then(|| coordinator.behind.enter(weight))
             .flatten();
         if entered.is_none() {
-            coordinator.drop_aside(std::mem::take(&mut self.deltas));
+            coordinator.env.drop_aside(std::mem::take(&mut self.deltas));
         }
         let coordinator = coordinator.clone();
         coordinator.env.clone().spawn(Box::pin(async move {
@@ -526,11 +531,11 @@ impl Proposal {
                 .filter(|node| **node != view.me && !self.stored.contains(node));
             for (&owner, stand_in) in missing.zip(stand_ins) {
                 metrics::HINTS_SENT.increment();
-                let request = Request::Keep {
+                let request = Request::Delta(DeltaRequest::Keep {
                     owner,
                     delta: delta.clone(),
                     conditional: false,
-                };
+                });
                 kept.push(coordinator.transfers.call(*stand_in, &request));
             }
         }

@@ -1,5 +1,5 @@
 //! Sending the requests of steps. A request to this node itself is answered without a message, and the large pieces of
-//! intents are [lent](crate::replication::transfer).
+//! intents are [lent](crate::replication::large).
 
 use std::future::ready;
 use std::sync::Arc;

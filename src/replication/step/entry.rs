@@ -29,6 +29,7 @@ use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::Handler;
 use crate::metrics;
 use crate::model::intent::KeyId;
+use crate::replication::load::Entered;
 use crate::replication::route::Onwards;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::write::check_quorum;
@@ -239,7 +240,7 @@ fn start_locked(
             }
         }
     }
-    match coordinator.load.admit(view, &task.args) {
+    match Entered::admit(&coordinator.load, view, &task.args) {
         Ok(entered) if spans => across::start(coordinator, region, task, Some(entered)),
         Ok(entered) => round::submit(coordinator, view, region, task, keys, entered),
         Err(overloaded) => Started::Done(overloaded),
@@ -350,7 +351,7 @@ pub async fn lock(
     let granted = queue(coordinator, keys, mode);
     coordinator
         .progress
-        .patiently(None, deadline, granted)
+        .timeout_at(None, deadline, granted)
         .await
         .ok()?
         .ok()
@@ -383,7 +384,7 @@ fn after_takeover(
     mut task: Task,
 ) -> Started {
     task.is_followed = false;
-    let entered = match coordinator.load.admit(view, &task.args) {
+    let entered = match Entered::admit(&coordinator.load, view, &task.args) {
         Ok(entered) => entered,
         Err(overloaded) => return Started::Done(overloaded),
     };

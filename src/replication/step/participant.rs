@@ -237,7 +237,7 @@ impl Participant {
             .drain(..)
             .filter(|part| !replica.has(part.region, part.dot))
         {
-            replica.close_shares(part.region);
+            replica.evaluator().close_shares(part.region);
         }
         drop(self.ballot.take());
         self.guard = None;
@@ -312,9 +312,10 @@ impl Participant {
                 RowKey::head_of(query.row()).unwrap_or_default(),
             );
             coordinator
+                .transfers
                 .await_keys(region, || KeySet::from_iter([key.1]))
                 .await;
-            let cell = replica.read_rows(key, |rows| {
+            let cell = replica.evaluator().read_rows(key, |rows| {
                 remote_rows::answer(rows, query, &mut found)?;
                 rows.head(&head)
             })?;
@@ -398,7 +399,13 @@ impl Participant {
         let regions = terms.map(|(region, term)| {
             Ok((
                 *region,
-                (*term, self.coordinator.replica.reserve_dots(*region, 0)?),
+                (
+                    *term,
+                    self.coordinator
+                        .replica
+                        .evaluator()
+                        .reserve_dots(*region, 0)?,
+                ),
             ))
         });
         Ok(StepResponse::Read {
@@ -432,7 +439,7 @@ impl Participant {
                 .get(&region)
                 .filter(|count| u32::try_from(**count).is_ok())
             {
-                let dots = replica.reserve_dots(region, count)?;
+                let dots = replica.evaluator().reserve_dots(region, count)?;
                 parts.push(Part {
                     region,
                     term,

@@ -18,7 +18,7 @@ use crate::causality::text::Paged;
 use crate::causality::{Cell, Clock, Dot, Moment, Text};
 use crate::model::compact::CompactLimits;
 use crate::model::intent::DotSource;
-use crate::model::look::RowPage;
+use crate::model::key_reader::RowPage;
 use crate::model::rank::{RankedRows, has_place};
 use crate::model::row::after;
 use crate::model::view::KeyUsage;
@@ -398,15 +398,15 @@ impl RowSource for RemoteRows {
     }
 
     fn stream_settings(&self) -> StreamSettings {
-        self.replica.stream_settings()
+        self.replica.row_cache().stream_settings()
     }
 
     fn allows_module_types(&self) -> bool {
-        self.replica.allows_module_types()
+        self.replica.row_cache().allows_module_types()
     }
 
     fn compact_limits(&self) -> CompactLimits {
-        self.replica.compact_limits()
+        self.replica.row_cache().compact_limits()
     }
 
     fn usage(&self, db: Db, key: &[u8], now: u64) -> KeyUsage {

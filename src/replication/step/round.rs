@@ -16,7 +16,6 @@ use super::entry::{self, LOCKED};
 use super::locks::{Guard, KeyIds, Waiter};
 use super::verdict::OutOfReach;
 use super::{resend, takeover};
-use crate::base::headroom::HEADROOM;
 use crate::base::id::{Db, Partition, Region, Term};
 use crate::base::timeouts::replication::{STEP_POLL, URGENT_AFTER};
 use crate::cluster::ClusterView;
@@ -24,15 +23,16 @@ use crate::commands::core::outcome::Obstacle;
 use crate::commands::core::session::Quorum;
 use crate::commands::core::spec::{Group, Handler};
 use crate::commands::{Answer, Call, CommandError};
+use crate::memory::HEADROOM;
 use crate::metrics;
 use crate::model::intent::{KeyId, Part};
 use crate::model::{Delta, Draft, Fault, KeySet, View};
 use crate::replica::{Demand, Length, StepScope};
+use crate::replication::large::ProgressGuard;
 use crate::replication::load::Entered;
 use crate::replication::pubsub::events::Noted;
 use crate::replication::scripts::{script, transaction};
 use crate::replication::trace::{self, Step, Trace};
-use crate::replication::under_way::UnderWay;
 use crate::replication::{Coordinator, Finished, MANY_ARGUMENTS, Started, Task};
 
 /// The most commands of a round, and their bytes. More would keep the first ones waiting.
@@ -69,7 +69,7 @@ pub(super) struct Round {
     jobs: Vec<Box<Job>>,
     bytes: usize,
     has_script: bool,
-    in_progress: Option<UnderWay>,
+    in_progress: Option<ProgressGuard>,
 }
 
 /// Hashes of scripts that have come to an end here. Any other runs alone: the commands in the round of an endless one would get
@@ -263,13 +263,13 @@ pub(super) fn read_at_once(
         regions: regions.clone(),
         demand: Demand {
             keys: &|| keys.iter().map(|key| key.1).collect(),
-            length: coordinator.length_of(task),
+            length: task.length(&coordinator.replica),
             may_refuse: true,
         },
         now: &|| coordinator.env.now_ms(),
     };
     // Checked while the regions are held: a step keeps its locks until all its deltas are applied.
-    let answer = coordinator.replica.view_step(scope, |rows| {
+    let answer = coordinator.replica.evaluator().view_step(scope, |rows| {
         (regions.iter().all(is_leased) && !is_busy())
             .then(|| read(&task.call(), rows))
             .filter(|_| !rows.has_met_expired())
@@ -290,7 +290,7 @@ pub(super) fn perform(
     digest_offset: &dyn Fn(&Bytes) -> u128,
 ) -> Result<Answer, CommandError> {
     let call = task.call();
-    draft.save();
+    draft.editor().save();
     let answer = match task.spec.in_step() {
         Handler::Read(_) if transaction::sees(task.spec) => {
             draft.read(|view| coordinator.watched.see(&call, view))
@@ -313,7 +313,7 @@ pub(super) fn perform(
         {
             Err(error)
         }
-        answer => Ok(answer.inspect_err(|_| draft.go_back())),
+        answer => Ok(answer.inspect_err(|_| draft.editor().go_back())),
     }
 }
 
@@ -487,7 +487,7 @@ impl Round {
             demand: Demand {
                 keys: &|| KeySet::clone(&keys),
                 length: if alone {
-                    coordinator.length_of(first)
+                    first.length(&coordinator.replica)
                 } else {
                     Length::Any
                 },
@@ -499,10 +499,10 @@ impl Round {
             .iter()
             .filter(|_| !alone)
             .filter_map(|job| job.task.spec.keys.single(&job.task.args));
-        replica.look_at(first.db, prefetched);
+        replica.reader().prefetch(first.db, prefetched);
         noted.resize_with(jobs.len(), Noted::default);
         let used = RefCell::default();
-        let (evaluated, deltas) = replica.draft_step(scope, &used, |draft| {
+        let (evaluated, deltas) = replica.evaluator().draft_step(scope, &used, |draft| {
             let (mut answers, mut failed) = (Vec::with_capacity(jobs.len()), None);
             for (at, (job, noted)) in jobs.iter_mut().zip(&mut *noted).enumerate() {
                 let performed = job.perform(coordinator, draft, noted);
@@ -542,7 +542,7 @@ impl Round {
             Ok(Evaluated {
                 answers,
                 terms,
-                heads: draft.changed_collections().cloned().collect(),
+                heads: draft.working_set().changed_collections().cloned().collect(),
             })
         })?;
         trace::note(Step::Evaluated);
@@ -686,7 +686,7 @@ impl Round {
 }
 
 /// Has other nodes wait for a job with very many keys.
-fn note_if_large(coordinator: &Coordinator, jobs: &[Box<Job>]) -> Option<UnderWay> {
+fn note_if_large(coordinator: &Coordinator, jobs: &[Box<Job>]) -> Option<ProgressGuard> {
     let large = jobs.iter().find(|job| job.keys.len() >= MANY_ARGUMENTS)?;
     Some(coordinator.begin_large(large.home))
 }

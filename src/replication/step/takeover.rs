@@ -287,7 +287,7 @@ pub async fn inherit(
 /// Waits without a thread while a slow script or long work holds a region.
 pub(super) async fn await_region(coordinator: &Coordinator, region: Region) {
     coordinator.scripts.running().until_released(region).await;
-    coordinator.await_keys(region, KeySet::all).await;
+    coordinator.transfers.await_keys(region, KeySet::all).await;
 }
 
 fn begin(coordinator: &Arc<Coordinator>, view: &ClusterView, region: Region) {
@@ -382,7 +382,7 @@ async fn gather_from_majority(
             .into_iter()
             .map(|(region, digest)| async move {
                 await_region(coordinator, region).await;
-                let has_all = coordinator.replica.digest(region) == digest
+                let has_all = coordinator.replica.reclaimer().digest(region) == digest
                     || coordinator
                         .syncs
                         .sync_region(peer, region, Work::CatchUp)

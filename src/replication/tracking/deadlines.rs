@@ -93,7 +93,7 @@ impl Tracking {
                 if this.replica.tally(region).siblings == 0 {
                     return Ok(());
                 }
-                this.replica.each_head(region, |key, cell| {
+                this.replica.reader().each_head(region, |key, cell| {
                     this.note_siblings(key, cell, || since.now_ms)
                 })
             };
@@ -153,7 +153,11 @@ impl Tracking {
                 break;
             }
             if (1..period.end).contains(&first) {
-                report(self.replica.keys_expiring(region, period.clone())?);
+                report(
+                    self.replica
+                        .reader()
+                        .keys_expiring(region, period.clone())?,
+                );
             }
         }
         Ok(())

@@ -38,7 +38,7 @@ use crate::cluster::ClusterView;
 use crate::commands::core::caching::WriterId;
 use crate::env::Env;
 use crate::model::RowKey;
-use crate::model::look::has_expired_part;
+use crate::model::key_reader::has_expired_part;
 use crate::peer::ChangedKeys;
 use crate::replica::{ObservedRow, Replica, RowObserver};
 

@@ -9,7 +9,7 @@ use super::key_log::KeyLog;
 use super::{State, Tracking};
 use crate::base::id::NodeId;
 use crate::base::timeouts::replication::{FIRST_POLLS, LONG_POLL, TRACKING_PAUSE};
-use crate::peer::{KeyLogPage, Request, Response};
+use crate::peer::{ClientRequest, KeyLogPage, Request, Response};
 
 impl Tracking {
     /// Call it after adding a client to the table. It waits until each live peer has been polled once, since that invalidates all keys.
@@ -71,7 +71,9 @@ impl Tracking {
     async fn poll(self: Arc<Self>, peer: NodeId) {
         let mut from = None;
         loop {
-            let call = self.env.call(peer, &Request::KeyLog(from));
+            let call = self
+                .env
+                .call(peer, &Request::Client(ClientRequest::KeyLog(from)));
             let page = match timeout(self.timeout, call).await {
                 Ok(Ok(Response::KeyLog(page))) => Some(page),
                 _ => None,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::base::headroom::{HEADROOM, STEP};
+use crate::memory::{HEADROOM, STEP};
 
 /// What a key takes in a queue beside its name.
 pub(super) const KEY_BYTES: usize = 96;

@@ -9,9 +9,9 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::queue::{Invalidation, InvalidationQueue};
-use crate::base::headroom::HEADROOM;
 use crate::commands::core::caching::{TrackingMode, TrackingOptions, WriterId};
 use crate::commands::core::facts::TrackingFacts;
+use crate::memory::HEADROOM;
 use crate::peer::ChangedKeys;
 
 /// How many groups of keys have the time of their last change kept.

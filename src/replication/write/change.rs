@@ -67,8 +67,8 @@ impl Evaluator {
     ) -> Result<(Reply, Option<Commit<S>>), CommandError> {
         let call = task.call();
         let demand = Demand {
-            keys: &|| self.core.key_set(task),
-            length: self.core.length_of(task),
+            keys: &|| task.key_set(),
+            length: task.length(&self.core.replica),
             may_refuse: true,
         };
         let admit = || {
@@ -135,7 +135,7 @@ impl Evaluator {
     /// Gives `WAIT` a dot to ask for. A node that may issue none still removes.
     pub(super) fn mark_removals(&self, draft: &mut Draft) {
         if self.core.may_give_dots() {
-            draft.issue_dot_for_removals();
+            draft.editor().issue_dot_for_removals();
         }
     }
 
@@ -179,7 +179,7 @@ impl Evaluator {
         if !has_events && !self.watched.may_be_no_op(call, draft) {
             return command(call, draft);
         }
-        draft.save();
+        draft.editor().save();
         let answer = command(call, draft);
         if answer.is_ok() {
             note(call, draft);
@@ -214,7 +214,7 @@ impl Evaluator {
             if let Some(line) = self.publisher.line_of_script(draft.db(), call) {
                 monitored.push(line);
             }
-            if draft.covers_all() {
+            if draft.scope().covers_all() {
                 self.core.note_use(draft.db(), call, draft.now());
             }
         };

@@ -26,22 +26,21 @@ use tokio::time::{Instant, timeout_at};
 use super::WriteError;
 use super::strict::Written;
 use super::term::{HeldTerms, SlowWrite};
-use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::invariant::check;
 use crate::base::timeouts::replication::STAND_IN_AFTER;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::env::CallError;
+use crate::memory::{Budget, COUNTED_FROM, Share};
 use crate::metrics;
 use crate::model::Delta;
-use crate::peer::{Exception, Request, Response};
+use crate::peer::{DeltaRequest, Exception, Request, Response};
 use crate::replication::CoordinatorCore;
 use crate::replication::change_stream::{ChangeStreams, Delivery, Receipt};
-use crate::replication::load::{Entered, Load};
+use crate::replication::large::Transfers;
 use crate::replication::peer_latency::PeerLatencies;
 use crate::replication::quorum::Need;
 use crate::replication::trace::{self, Step};
-use crate::replication::transfer::Transfers;
 use crate::storage::{CommitWait, Ticket};
 
 /// A delta with more rows would hold up the others of its batch.
@@ -147,7 +146,7 @@ pub(in crate::replication) struct Replicator {
     transfers: Arc<Transfers>,
     peer_latencies: Arc<PeerLatencies>,
     written: Arc<Written>,
-    behind: Arc<Load>,
+    behind: Arc<Budget>,
 }
 
 impl Replicator {
@@ -158,7 +157,7 @@ impl Replicator {
         transfers: &Arc<Transfers>,
         peer_latencies: &Arc<PeerLatencies>,
         written: &Arc<Written>,
-        behind: &Arc<Load>,
+        behind: &Arc<Budget>,
     ) -> Arc<Self> {
         Arc::new(Replicator {
             core: core.clone(),
@@ -202,19 +201,19 @@ impl Replicator {
         let is_slow = is_large || delta.large_texts().next().is_some();
         let is_small = !is_slow && delta.clear.is_none() && delta.rows.len() <= STREAMED_ROWS;
         let slow = is_slow.then(|| self.terms.slow_write(delta.region.partition));
-        let mut request = Request::Apply {
+        let mut request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: under.term,
             conditional,
             exact: under.exact,
-        };
+        });
         let others = || replica_slots.iter().filter(|it| it.node != view.me);
         let mut pending = SmallVec::new();
         for owner in others().filter(|it| it.stands_in_for.is_none()) {
-            if let Request::Apply {
+            if let Request::Delta(DeltaRequest::Apply {
                 conditional: checks,
                 ..
-            } = &mut request
+            }) = &mut request
             {
                 // Any rival write shares an owner in force with this one. The others may still
                 // hold rows of an earlier ownership, and would report conflicts that are none.
@@ -284,7 +283,7 @@ impl Replicator {
         fan_out.release_term();
         // What is dropped here, a sync heals.
         if fan_out.is_large && fan_out.delta.weight() > COUNTED_FROM {
-            return self.core.drop_aside(fan_out);
+            return self.core.env.drop_aside(fan_out);
         }
         let is_called = |it: &(_, Expected)| matches!(it.1, Expected::Called(_));
         let view = self.core.view.load();
@@ -300,7 +299,7 @@ impl Replicator {
     }
 
     /// Leaves a fan-out with a batch that is on time, or else with a task.
-    fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Entered) {
+    fn follow(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         let mut context = Context::from_waker(Waker::noop());
         while fan_out.is_only_streamed() {
             match fan_out.poll(&self, false, &mut context) {
@@ -320,7 +319,7 @@ impl Replicator {
     }
 
     /// The first receipt has news. If that is no answer, it is late.
-    fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Entered) {
+    fn follow_once_more(self: Arc<Self>, fan_out: Box<FanOut>, entered: Share) {
         let delivery = fan_out.first_receipt().map(|it| it.delivery(Waker::noop()));
         match delivery {
             Some(Delivery::Late) => self.follow_in_a_task(fan_out, entered),
@@ -328,7 +327,7 @@ impl Replicator {
         }
     }
 
-    fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Entered) {
+    fn follow_in_a_task(self: Arc<Self>, mut fan_out: Box<FanOut>, entered: Share) {
         self.core.env.clone().spawn(Box::pin(async move {
             let deadline = fan_out.began + self.core.timeout;
             // Nobody waits any more: there is time to wait for replicas that are only slow.
@@ -354,12 +353,12 @@ impl Replicator {
     /// Sends a delta to the other live owners, without a term and without waiting.
     pub fn replicate(&self, delta: Delta) {
         let peers = self.core.view.load().live_holders(delta.region);
-        let request = Request::Apply {
+        let request = Request::Delta(DeltaRequest::Apply {
             delta,
             term: None,
             conditional: false,
             exact: false,
-        };
+        });
         peers
             .iter()
             .for_each(|peer| drop(self.transfers.call(*peer, &request)));
@@ -607,11 +606,11 @@ impl FanOut {
     /// Sends the delta to a stand-in, as a hint for `owner`.
     fn keep(&mut self, replicator: &Replicator, replica_slot: ReplicaSlot, owner: NodeId) {
         metrics::HINTS_SENT.increment();
-        let request = Request::Keep {
+        let request = Request::Delta(DeltaRequest::Keep {
             owner,
             delta: self.delta.clone(),
             conditional: self.stand_ins_check,
-        };
+        });
         let call = replicator.transfers.call(replica_slot.node, &request);
         self.used.push(replica_slot.node);
         self.pending.push((replica_slot, Expected::Called(call)));
@@ -626,7 +625,10 @@ impl FanOut {
             "node {node} counts twice towards a quorum"
         );
         if let Ok(Some(Exception::Delayed(number))) = ack {
-            let call = replicator.core.env.call(node, &Request::Delayed(number));
+            let call = replicator
+                .core
+                .env
+                .call(node, &Request::Delta(DeltaRequest::Delayed(number)));
             return self.pending.push((replica_slot, Expected::Called(call)));
         }
         if ack.is_ok() && matches!(expected, Expected::Called(_)) && !self.is_large {
@@ -693,7 +695,9 @@ impl FanOut {
 /// The delta that a request carries.
 fn delta_in(request: Request) -> Delta {
     match request {
-        Request::Apply { delta, .. } | Request::Keep { delta, .. } => delta,
+        Request::Delta(DeltaRequest::Apply { delta, .. } | DeltaRequest::Keep { delta, .. }) => {
+            delta
+        }
         // No other request carries a delta.
         _ => Delta::new(Region {
             db: Db(0),

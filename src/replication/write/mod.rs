@@ -32,7 +32,7 @@ use self::strict::Written;
 use self::term::{GrantedTerm, HeldTerms};
 pub use self::write_error::WriteError;
 use super::lease::{GivenLeases, HeldLeases};
-use super::load::{Entered, Load};
+use super::load::Entered;
 use super::pubsub::Publisher;
 use super::pubsub::events::Noted;
 use super::quorum::Need;
@@ -44,7 +44,6 @@ use super::step::entry;
 use super::trace::{self, Step};
 use super::vetted::Vetted;
 use super::{CoordinatorCore, Finished, Started, Task, WriteCommand, former_scripts};
-use crate::base::budget::COUNTED_FROM;
 use crate::base::id::{NodeId, Region, Term};
 use crate::base::timeouts::replication::{
     ABANDONED_WRITE, DOTS_MARGIN, READ_BEFORE_WRITE, RETRY_MARGIN, TAKEOVER_MARGIN,
@@ -54,6 +53,7 @@ use crate::cluster::ClusterView;
 use crate::cluster::view::{QuorumRole, ReplicaSlot, ReplicaSlots};
 use crate::commands::core::outcome::CommandOutcome;
 use crate::commands::{Call, CommandError};
+use crate::memory::{Budget, COUNTED_FROM};
 use crate::metrics::{self, Acknowledged};
 use crate::model::{Delta, Draft};
 use crate::replica::{Commit, Pinned};
@@ -99,8 +99,8 @@ pub(super) struct Attempt {
 /// Coordinates unfenced writes, and resolves their conflicts.
 pub struct UnfencedWriter {
     core: Arc<CoordinatorCore>,
-    load: Arc<Load>,
-    behind: Arc<Load>,
+    load: Arc<Budget>,
+    behind: Arc<Budget>,
     terms: Arc<HeldTerms>,
     leases: Arc<HeldLeases>,
     given_leases: Arc<GivenLeases>,
@@ -116,8 +116,8 @@ impl UnfencedWriter {
     #[expect(clippy::too_many_arguments)]
     pub(super) fn new(
         core: &Arc<CoordinatorCore>,
-        load: &Arc<Load>,
-        behind: &Arc<Load>,
+        load: &Arc<Budget>,
+        behind: &Arc<Budget>,
         terms: &Arc<HeldTerms>,
         leases: &Arc<HeldLeases>,
         given_leases: &Arc<GivenLeases>,
@@ -169,7 +169,7 @@ impl UnfencedWriter {
         {
             return Started::Done(too_few(why));
         }
-        let entered = match self.load.admit(view, &task.args) {
+        let entered = match Entered::admit(&self.load, view, &task.args) {
             Ok(entered) => entered,
             Err(overloaded) => return Started::Done(overloaded),
         };
@@ -285,7 +285,7 @@ impl UnfencedWriter {
         let (term, vetted) = match self
             .core
             .progress
-            .patiently(Some(writing.region), writing.deadline, taking_over)
+            .timeout_at(Some(writing.region), writing.deadline, taking_over)
             .await
         {
             Ok(Ok(taken)) => taken,
@@ -541,7 +541,7 @@ impl UnfencedWriter {
         let Some(Commit {
             last,
             ticket,
-            told: Some(mut fan_out),
+            replicated: Some(mut fan_out),
             took_sums,
             ..
         }) = commit
@@ -645,7 +645,7 @@ impl UnfencedWriter {
             let writing = Writing {
                 deadline,
                 abandoned: true,
-                _entered: entered,
+                _entered: entered.into(),
                 ..writing
             };
             self.core.env.clone().spawn(Box::pin(async move {

@@ -71,7 +71,7 @@ impl UnfencedWriter {
         let resolved = self
             .core
             .progress
-            .patiently(region, writing.deadline, resolving);
+            .timeout_at(region, writing.deadline, resolving);
         resolved.await.unwrap_or(Err(WriteError::Rival))
     }
 
@@ -271,7 +271,7 @@ impl UnfencedWriter {
         let mut has_rival = false;
         let mut is_overtaken = false;
         for (row, change) in &delta.rows {
-            let Ok(cell) = self.core.replica.cell(delta.region, row) else {
+            let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
                 return Judgement::Unknown;
             };
             is_overtaken |= change
@@ -333,7 +333,7 @@ impl UnfencedWriter {
             .iter()
             .filter(|(_, change)| removes(change))
             .any(|(row, change)| {
-                let cell = self.core.replica.cell(delta.region, row);
+                let cell = self.core.replica.reader().cell(delta.region, row);
                 cell.is_ok_and(|cell| delta.conflicts(change, &cell, now))
             })
     }
@@ -350,7 +350,7 @@ impl UnfencedWriter {
             .iter()
             .find(|version| matches!(version.payload, Payload::Share(_)))?;
         let (name, then) = share_of(mine)?;
-        let cell = self.core.replica.cell(delta.region, row).ok()?;
+        let cell = self.core.replica.reader().cell(delta.region, row).ok()?;
         let mut runs = cell.versions().iter().filter_map(share_of);
         let now = runs.find(|(run, _)| *run == name).map(|(_, run)| run.sum)?;
         let key = RowKey::decode(row.clone()).ok()?.key;
@@ -401,7 +401,7 @@ impl UnfencedWriter {
     /// Marks all other versions in the delta's rows as seen and kept.
     fn keep_what_is_known(&self, delta: &mut Delta) {
         for (row, change) in &delta.rows {
-            let Ok(cell) = self.core.replica.cell(delta.region, row) else {
+            let Ok(cell) = self.core.replica.reader().cell(delta.region, row) else {
                 continue;
             };
             let own = |dot: &Dot| change.new.iter().any(|version| version.dot == *dot);

@@ -27,7 +27,7 @@ use crate::base::id::{ActorId, Db, NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::{READ_BEFORE_WRITE, REMOVED_VALUES_KEPT};
 use crate::causality::{Clock, Dot, RowChange, Version};
 use crate::model::{Delta, Draft, Fault, RowKey};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, TermRequest};
 use crate::replica::Replica;
 use crate::replication::Task;
 use crate::replication::quorum::to_meet_all;
@@ -284,7 +284,12 @@ impl UnfencedWriter {
 
     /// Whether one of a row's values was written by a strict coordinator, as far as this node knows.
     fn may_be_deposed(&self, region: Region, row: &Bytes) -> bool {
-        let cell = self.core.replica.cell(region, row).unwrap_or_default();
+        let cell = self
+            .core
+            .replica
+            .reader()
+            .cell(region, row)
+            .unwrap_or_default();
         let dots: Vec<Dot> = cell.values().map(|version| version.dot).collect();
         let is_known = |dot: &Dot| {
             self.written
@@ -346,6 +351,7 @@ impl UnfencedWriter {
             let cell = self
                 .core
                 .replica
+                .reader()
                 .cell(region, &RowKey::head(region.db, key))
                 .unwrap_or_default();
             cell.values().count() > 1
@@ -362,7 +368,7 @@ impl UnfencedWriter {
         rows: &[Bytes],
     ) -> Result<bool, Fault> {
         for row in rows {
-            let cell = self.core.replica.cell(region, row)?;
+            let cell = self.core.replica.reader().cell(region, row)?;
             let values: Vec<&Version> = cell.values().collect();
             if values.len() < 2 {
                 continue;
@@ -433,10 +439,10 @@ impl UnfencedWriter {
                 KnownTerms::TooFew
             };
         };
-        let request = Request::Written {
+        let request = Request::Term(TermRequest::Written {
             region,
             dots: dots.to_vec(),
-        };
+        });
         let asked = granted.iter().map(|node| {
             timeout(
                 READ_BEFORE_WRITE.of(self.core.timeout),

@@ -40,7 +40,7 @@ use crate::base::invariant::check;
 use crate::base::timeouts::replication::{CLAIM, CLAIM_BACKOFF, CLAIM_GRACE};
 use crate::cluster::ClusterView;
 use crate::metrics;
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, TermRequest};
 use crate::replication::CoordinatorCore;
 use crate::replication::lease::GivenLeases;
 use crate::replication::quorum::to_meet_all;
@@ -347,8 +347,13 @@ impl HeldTerms {
                 own.entry(next).or_default().push((partition, term));
             }
         }
-        own.into_iter()
-            .for_each(|(next, terms)| drop(self.core.env.call(next, &Request::Claim(terms))));
+        own.into_iter().for_each(|(next, terms)| {
+            drop(
+                self.core
+                    .env
+                    .call(next, &Request::Term(TermRequest::Claim(terms))),
+            )
+        });
     }
 
     /// Asks owners that came up since this node claimed its terms to grant them (again). One that took itself for the
@@ -617,7 +622,10 @@ impl HeldTerms {
     ) -> Claimed {
         let mut asked: FuturesUnordered<BoxFuture<'_, _>> = FuturesUnordered::new();
         for (peer, claims) in by_peer {
-            let call = self.core.env.call(peer, &Request::Claim(claims.clone()));
+            let call = self
+                .core
+                .env
+                .call(peer, &Request::Term(TermRequest::Claim(claims.clone())));
             asked.push(Box::pin(async move { (peer, claims, call.await) }));
         }
         let mut claimed = Claimed::default();

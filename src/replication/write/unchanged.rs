@@ -138,9 +138,13 @@ impl UnfencedWriter {
 
     /// What this node knows of a command's keys: their dots, and digests of their other rows.
     fn known_of(&self, region: Region, task: &Task) -> Vec<(Vec<Dot>, u128)> {
-        let cells = rows_of(region, task)
-            .into_iter()
-            .map(|row| self.core.replica.cell(region, &row).unwrap_or_default());
+        let cells = rows_of(region, task).into_iter().map(|row| {
+            self.core
+                .replica
+                .reader()
+                .cell(region, &row)
+                .unwrap_or_default()
+        });
         cells
             .map(|cell| {
                 (

@@ -15,7 +15,7 @@ pub(super) fn try_pay(
     spec: Option<&'static Spec>,
     args: &Arguments,
 ) -> bool {
-    let credit = &node.coordinator.credit;
+    let credit = node.coordinator.credit();
     !credit.is_on()
         || adding(session, spec, args).is_none()
         || !credit.is_full() && credit.try_spend(args)
@@ -29,7 +29,7 @@ pub(super) async fn pay(
     spec: Option<&'static Spec>,
     args: &Arguments,
 ) -> Result<(), CommandError> {
-    let credit = &node.coordinator.credit;
+    let credit = node.coordinator.credit();
     if credit.is_on()
         && let Some(spec) = adding(session, spec, args)
     {

@@ -30,7 +30,7 @@ use crate::memory::{HEADROOM, Share};
 use crate::metrics;
 use crate::node::Node;
 use crate::replication::Finished;
-use crate::replication::long::{count, read_on};
+use crate::replication::large::long_replies::{count, read_on};
 use crate::resp::{Long, Protocol, Reply, encode};
 use crate::server::clients::Unread;
 use crate::server::listener::close_and_drain;

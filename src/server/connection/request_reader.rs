@@ -151,7 +151,9 @@ impl RequestReader {
                 followed.push(at);
             }
         }
-        node.replica().look_at_keys(session.db, &keys, writes);
+        node.replica()
+            .reader()
+            .prefetch_keys(session.db, &keys, writes);
         drop(keys);
         for at in followed {
             self.ahead[at].is_followed = true;

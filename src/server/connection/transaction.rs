@@ -282,7 +282,10 @@ impl Connection {
             self.track_queued(node, &queue);
         }
         self.hold_scripts(node, &mut queue).await;
-        let is_step = node.coordinator.takes_steps(self.session.quorum);
+        let is_step = node
+            .coordinator
+            .multi_key()
+            .takes_steps(self.session.quorum);
         let mut at_once = match self.start_at_once(node, &queue, &watched, is_step).await {
             // The connection goes on while other nodes are waited for.
             Some((started, Some(keys))) if queue.iter().all(Queued::is_plain_data) => {
@@ -395,7 +398,9 @@ impl Connection {
         if is_step && (data().next().is_some() || !watched.is_empty()) {
             let task = transaction::task(self.session.db, quorum, watched, data());
             return Some((
-                coordinator.start_step(task, self.session.mode, needs_more),
+                coordinator
+                    .multi_key()
+                    .start_step(task, self.session.mode, needs_more),
                 None,
             ));
         }

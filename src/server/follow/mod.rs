@@ -198,7 +198,7 @@ impl Sender<'_> {
     async fn send_snapshot(&mut self, export: &Export) -> Result<(), FollowError> {
         self.libraries = self
             .coordinator
-            .libraries
+            .libraries()
             .library_codes(&self.coordinator)
             .await
             .ok_or(ExportError::NoFunctions)?;
@@ -304,7 +304,7 @@ impl Sender<'_> {
         // If they cannot be read now, the next tick tries again.
         if let Some(libraries) = self
             .coordinator
-            .libraries
+            .libraries()
             .library_codes(&self.coordinator)
             .await
             && libraries != self.libraries

@@ -141,7 +141,7 @@ fn clients(server: &Server) -> ClientsFacts {
         connected: server.clients.len() as u64,
         max: server.clients.limit(&server.settings.config()) as u64,
         blocked: all.iter().filter(|client| client.blocked).count() as u64,
-        awaited_keys: server.node().coordinator.waiters.queues().key_counts(),
+        awaited_keys: server.node().coordinator.waiters().queues().key_counts(),
         max_input_buffer: most(|client| client.query_buffer),
         max_output_buffer: most(|client| client.output_buffer_peak),
     }
@@ -162,7 +162,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
         .unwrap_or(total_system.max(facts.used).max(1));
     let coordinator = server.node().coordinator.clone();
     let ((scripts, script_bytes), (libraries, functions)) =
-        (coordinator.scripts.size(), coordinator.libraries.size());
+        (coordinator.scripts().size(), coordinator.libraries().size());
     MemoryFacts {
         scripts,
         script_bytes,
@@ -178,7 +178,7 @@ fn memory(server: &Server, process: &Process) -> MemoryFacts {
             .iter()
             .map(|client| client.total_memory)
             .sum(),
-        dataset: server.node().replica().cache_bytes(),
+        dataset: server.node().replica().row_cache().weight(),
         ..facts
     }
 }
@@ -374,7 +374,7 @@ fn place(server: &Server, node: &Node) -> Vec<(&'static str, String)> {
         (
             "spanning_script",
             node.coordinator
-                .steps
+                .steps()
                 .busiest_spanning_script()
                 .map_or_else(String::new, |(name, runs)| {
                     format!("{},{runs}", name.escape_ascii())
@@ -424,8 +424,8 @@ fn disk(server: &Server, usage: &StoreUsage, process: &Process) -> Vec<(&'static
         ("storage_flushes_pending", usage.flushes_pending),
         ("storage_compactions_running", usage.compactions_running),
         ("storage_cache_bytes", usage.cache_bytes),
-        ("row_cache_bytes", replica.cache_bytes()),
-        ("row_cache_misses", replica.cache_misses()),
+        ("row_cache_bytes", replica.row_cache().weight()),
+        ("row_cache_misses", replica.row_cache().misses()),
         ("commit_batches", totals.batches),
         ("commit_rows", totals.changes),
         ("commit_syncs", totals.syncs),
@@ -596,7 +596,7 @@ impl Census {
             owned: owned().count() as u64,
             coordinated: coordinated().count() as u64,
             catching_up: coordinated()
-                .filter(|partition| !coordinator.terms.is_authoritative(*partition))
+                .filter(|partition| !coordinator.terms().is_authoritative(*partition))
                 .count() as u64,
             short: with_fewer_than(&|_| usize::MAX),
             without_quorum: with_fewer_than(&|db| coordinator.quorums.write_of(db).into()),

@@ -327,7 +327,7 @@ fn peers(node: &Node, page: &mut MetricsPage) {
         );
         let ahead_ms = opinion.and_then(|opinion| opinion.ahead_ms).unwrap_or(0);
         page.gauge(&m::PEER_CLOCK_AHEAD, &[name], ahead_ms as f64 / 1e3);
-        let pace = node.coordinator.peer_latencies.of(id);
+        let pace = node.coordinator.peer_latencies().of(id);
         page.gauge(
             &m::PEER_ROUND_TRIP_MEAN,
             &[name],
@@ -355,9 +355,9 @@ fn commits(node: &Node, page: &mut MetricsPage) {
     page.set(&m::COMMIT_PENDING, last.saturating_sub(committed));
     page.set(&m::COMMIT_UNSYNCED, committed.saturating_sub(synced));
     page.set(&m::IN_FLIGHT_BYTES, replica.pages().budget().used());
-    page.set(&m::ROW_CACHE_BYTES, replica.cache_bytes());
-    page.set(&m::ROW_CACHE_HITS, replica.cache_hits());
-    page.set(&m::ROW_CACHE_MISSES, replica.cache_misses());
+    page.set(&m::ROW_CACHE_BYTES, replica.row_cache().weight());
+    page.set(&m::ROW_CACHE_HITS, replica.row_cache().hits());
+    page.set(&m::ROW_CACHE_MISSES, replica.row_cache().misses());
 }
 
 /// Seconds since a moment; 0 since none.

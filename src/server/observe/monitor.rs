@@ -37,7 +37,7 @@ impl Server {
             &session.addr
         };
         let line = line(self.now_us(), db, from, spec, args);
-        self.node().coordinator.show(&[line]);
+        self.node().coordinator.publisher().show(&[line]);
     }
 }
 

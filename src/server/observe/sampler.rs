@@ -223,7 +223,7 @@ impl Sampler {
     async fn sample_keyspace(&self) {
         for db in self.dbs_to_ask() {
             // What is not answered for stays as it was: a node that is away is no reason to show fewer keys.
-            if let Ok(tally) = self.current.get().coordinator.db_tally(db).await {
+            if let Ok(tally) = self.current.get().coordinator.scanner().db_tally(db).await {
                 self.samples.lock().keyspace.insert(db, tally);
             }
         }

@@ -90,7 +90,7 @@ fn name(member: u64) -> [u8; 8] {
 
 /// Dots of all that others may see.
 pub fn live(machine: &Machine) -> BTreeSet<Dot> {
-    let Some(copied) = machine.replica.copy_region(REGION).unwrap() else {
+    let Some(copied) = machine.replica.reader().copy_region(REGION).unwrap() else {
         return BTreeSet::new();
     };
     let mut dots = BTreeSet::new();

@@ -332,7 +332,7 @@ impl World {
                 zone: String::new(),
             }),
         };
-        next.wish(about, place);
+        next.stage_edit(about, place);
         if next.propose(&[Subject::Member(about)]).is_ok() {
             knows.merge(&next);
         }

@@ -11,7 +11,7 @@ use redynamo::base::kind::{Kind, Tag};
 use redynamo::causality::expiry::Deadline;
 use redynamo::model::name::name_of;
 use redynamo::model::score::to_value;
-use redynamo::model::{Draft, Fault, Look, Span, Ttl};
+use redynamo::model::{Draft, Fault, KeyReader, Span, Ttl};
 
 use super::real::{Machine, REGION};
 
@@ -52,7 +52,7 @@ fn a_large_sorted_set_that_is_made_again_keeps_the_member_that_its_deletion_had_
         assert_eq!(sizes(machine), (MEMBERS + 1, MEMBERS + 1));
     }
     assert_eq!(
-        owner.replica.digest(REGION),
-        coordinator.replica.digest(REGION)
+        owner.replica.reclaimer().digest(REGION),
+        coordinator.replica.reclaimer().digest(REGION)
     );
 }

@@ -11,7 +11,7 @@ use redynamo::causality::expiry::Deadline;
 use redynamo::causality::{Cell, Clock, Dot};
 use redynamo::cluster::FEATURES;
 use redynamo::model::{Delta, Draft, Fault, RowKey, Ttl};
-use redynamo::peer::{Request, Response};
+use redynamo::peer::{Request, Response, SyncRequest};
 use redynamo::replica::{
     Applied, Commit, Comparison, Described, LeafRows, Next, Options, Pulling, RangeFindings,
     Replica, Snapshot, rows_said,
@@ -115,7 +115,7 @@ impl Machine {
     ) -> Result<(T, Option<Told>), Fault> {
         let (answer, commit) = done?;
         self.commit();
-        Ok((answer, commit.and_then(|commit| commit.told)))
+        Ok((answer, commit.and_then(|commit| commit.replicated)))
     }
 
     /// A plain SET.
@@ -138,6 +138,7 @@ impl Machine {
     /// Dots of a key.
     pub fn dots(&self, key: u8) -> Vec<Dot> {
         self.replica
+            .reader()
             .cell(REGION, &row(key))
             .unwrap()
             .dots()
@@ -150,7 +151,12 @@ impl Machine {
     }
 
     pub fn clock(&self) -> Clock {
-        self.replica.snapshot(REGION).unwrap().0.clock
+        self.replica
+            .anti_entropy()
+            .snapshot(REGION)
+            .unwrap()
+            .0
+            .clock
     }
 
     /// Pulls the whole region from a peer at once.
@@ -171,13 +177,18 @@ impl Machine {
 
     /// Reads a key with a peer's help, as a coordinator does that asks before it evaluates.
     pub fn hear(&self, key: u8, peer: &Machine) -> Result<(), Fault> {
-        let answer = peer.replica.answer(REGION, &row(key), &self.dots(key))?;
+        let answer = peer
+            .replica
+            .anti_entropy()
+            .answer(REGION, &row(key), &self.dots(key))?;
         let heard = Delta::of_row(REGION, row(key), answer.change.clone());
         self.replica.apply(&heard, 0, false)?;
         let reply = Delta::of_row(
             REGION,
             row(key),
-            self.replica.reply(REGION, &row(key), &answer)?,
+            self.replica
+                .anti_entropy()
+                .reply(REGION, &row(key), &answer)?,
         );
         peer.replica.apply(&reply, 0, false)?;
         self.commit();
@@ -302,12 +313,12 @@ pub struct Traffic {
 
 impl Sync {
     pub fn begin(me: &Machine, peer: &Machine) -> Result<Sync, Fault> {
-        let mine = me.replica.incarnation(REGION);
-        let (snapshot, _) = peer.replica.snapshot(REGION)?;
+        let mine = me.replica.anti_entropy().incarnation(REGION);
+        let (snapshot, _) = peer.replica.anti_entropy().snapshot(REGION)?;
         peer.commit();
         let leaves_of = |machine: &Machine| -> Vec<u128> {
             (0..LEAVES / LEAVES_PER_BRANCH)
-                .flat_map(|branch| machine.replica.leaves(REGION, branch))
+                .flat_map(|branch| machine.replica.anti_entropy().leaves(REGION, branch))
                 .collect()
         };
         let (theirs, ours) = (leaves_of(peer), leaves_of(me));
@@ -318,7 +329,7 @@ impl Sync {
         let differed: Vec<(u16, u128)> = differed.collect();
         let key_ranges = differed
             .iter()
-            .map(|(leaf, _)| me.replica.key_range_of_leaf(REGION, *leaf));
+            .map(|(leaf, _)| me.replica.anti_entropy().key_range_of_leaf(REGION, *leaf));
         let comparison = Comparison::of(key_ranges);
         let peer = Arc::new(snapshot);
         let pulling = me.replica.begin_pull(REGION, &peer);
@@ -343,7 +354,10 @@ impl Sync {
         me.commit();
         let rows = match self.comparison.next(&me.replica, REGION, &self.peer)? {
             Next::Ask(key_ranges) => {
-                let mut found = peer.replica.compare(REGION, &key_ranges, self.page)?;
+                let mut found =
+                    peer.replica
+                        .anti_entropy()
+                        .compare(REGION, &key_ranges, self.page)?;
                 if found.incarnation != self.peer.incarnation && !self.blind {
                     return Ok(false);
                 }
@@ -358,7 +372,7 @@ impl Sync {
                     found.reached = None;
                 }
                 self.comparison
-                    .hear(found)
+                    .receive(found)
                     .expect("each page is about something")
             }
             Next::Merge(rows) => rows,
@@ -367,10 +381,10 @@ impl Sync {
                 let theirs = if self.blind {
                     self.peer.incarnation
                 } else {
-                    peer.replica.incarnation(REGION)
+                    peer.replica.anti_entropy().incarnation(REGION)
                 };
                 let mine = if self.blind {
-                    me.replica.incarnation(REGION)
+                    me.replica.anti_entropy().incarnation(REGION)
                 } else {
                     self.mine
                 };
@@ -378,16 +392,22 @@ impl Sync {
                 self.pulling.note_proven();
                 if self.blind {
                     // A restart drops the proof too, and the replica would assert that.
-                    me.replica.join_copy(REGION, &self.peer, mine)?;
+                    me.replica
+                        .anti_entropy()
+                        .join_copy(REGION, &self.peer, mine)?;
                 } else {
-                    me.replica.join(REGION, &self.peer, mine, theirs)?;
+                    me.replica
+                        .anti_entropy()
+                        .join(REGION, &self.peer, mine, theirs)?;
                 }
                 me.commit();
                 return Ok(false);
             }
         };
         let rows = self.harm(me, rows);
-        me.replica.merge_rows(REGION, &rows, self.peer.known())?;
+        me.replica
+            .anti_entropy()
+            .merge_rows(REGION, &rows, self.peer.known())?;
         me.commit();
         Ok(true)
     }
@@ -401,7 +421,11 @@ impl Sync {
         match flaw {
             _ if rng.chance(0.5) => {}
             Flaw::Skipped => drop(rows.remove(at)),
-            Flaw::Twice => drop(me.replica.merge_rows(REGION, &rows, self.peer.known())),
+            Flaw::Twice => drop(me.replica.anti_entropy().merge_rows(
+                REGION,
+                &rows,
+                self.peer.known(),
+            )),
             Flaw::Misplaced if at > 0 => {
                 let (one, other) = rows.split_at_mut(at);
                 std::mem::swap(&mut one[at - 1].1, &mut other[0].1);
@@ -415,17 +439,27 @@ impl Sync {
     /// Whether all rows have come; what has not is put back.
     fn has_all(&self, me: &Machine, peer: &Machine) -> Result<bool, Fault> {
         let due = self.pulling.due();
-        let leaves = me.replica.unlike(REGION, &self.differed);
+        let leaves = me.replica.anti_entropy().unlike(REGION, &self.differed);
         let mut missing = Vec::new();
         let mut next = Some(Bytes::new());
         while let Some(from) = next {
-            let held = peer.replica.held(REGION, &leaves, &from, &due)?;
+            let held = peer
+                .replica
+                .anti_entropy()
+                .held(REGION, &leaves, &from, &due)?;
             missing.extend(self.pulling.missing(&held.rows)?);
             next = held.next;
         }
         for row in &missing {
-            self.pulling
-                .restore(row, &peer.replica.answer(REGION, row, &[])?.change.new)?;
+            self.pulling.restore(
+                row,
+                &peer
+                    .replica
+                    .anti_entropy()
+                    .answer(REGION, row, &[])?
+                    .change
+                    .new,
+            )?;
         }
         me.commit();
         Ok(missing.is_empty())
@@ -435,11 +469,11 @@ impl Sync {
         let mut asked = BytesMut::new();
         let mut answered = BytesMut::new();
         self.traffic.read += rows_said(&key_ranges);
-        Request::Compare {
+        Request::Sync(SyncRequest::Compare {
             region: REGION,
             key_ranges,
             catch_up: false,
-        }
+        })
         .put(FEATURES, &mut asked);
         Response::Compared(RangeFindings {
             rows: Vec::new(),

@@ -9,7 +9,7 @@ use redynamo::cluster::FEATURES;
 use redynamo::commands::core::session::Quorum;
 use redynamo::peer::frame::{put_frame, take_frame};
 use redynamo::peer::handshake::HandshakeStep;
-use redynamo::peer::{IdempotencyId, Request, Response};
+use redynamo::peer::{CommandRequest, IdempotencyId, Request, Response};
 
 use super::engine::{Target, outcome};
 
@@ -67,7 +67,7 @@ fn requests_of_peers() {
         number: 7,
         again: true,
     });
-    Request::Execute {
+    Request::Command(CommandRequest::Execute {
         step: Default::default(),
         hops: 1,
         db: Db(2),
@@ -75,7 +75,7 @@ fn requests_of_peers() {
         args,
         idempotency_id,
         until_ms: Some(9),
-    }
+    })
     .put(FEATURES, &mut execute);
     let seeds = beginnings().into_iter().chain([execute.to_vec()]).collect();
     target("requests").fuzz(seeds, |input| {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition, Region};
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::resp::parts::{field, items};
 use redynamo::sim::SimConfig;
@@ -56,7 +56,7 @@ async fn depose(cluster: &Cluster) {
     for place in [SECOND, THIRD] {
         cluster.node(place).gossip.lost(first);
     }
-    let terms = &cluster.node(SECOND).coordinator.terms;
+    let terms = cluster.node(SECOND).coordinator.terms().clone();
     for _ in 0..1_000 {
         if terms.is_authoritative(REGION.partition) {
             return;
@@ -253,7 +253,7 @@ pub fn one_link_stays_broken(trial: Trial) -> Verdict {
 async fn read_until_leased(cluster: &Cluster) {
     for _ in 0..1_000 {
         assert_eq!(cluster.ask(FIRST, STRICT, "GET k").await, bulk("old"));
-        if cluster.node(FIRST).coordinator.leases.hold(REGION) {
+        if cluster.node(FIRST).coordinator.leases().hold(REGION) {
             return;
         }
         sleep(Duration::from_millis(10)).await;
@@ -299,8 +299,8 @@ pub fn a_lease_holder_is_deposed_in_a_new_layout(trial: Trial) -> Verdict {
         let cluster = with_leases(trial).await;
         // The change waits for the third owner, and so lasts long enough for the bug to notice it.
         stall(&cluster, [THIRD]);
-        let wish = Wish::ReplicasOf(Db(1), Some(2));
-        cluster.node(FIRST).layout.wish(&wish, true).unwrap();
+        let wish = LayoutRequest::ReplicasOf(Db(1), Some(2));
+        cluster.node(FIRST).layout.stage_edit(&wish, true).unwrap();
         sleep(Duration::from_secs(1)).await;
         cluster.part(FIRST, THIRD, None);
         cluster.world.rests(Duration::from_secs(60)).await.unwrap();

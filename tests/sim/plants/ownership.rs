@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redynamo::base::id::{Db, Partition};
-use redynamo::node::Wish;
+use redynamo::node::LayoutRequest;
 use redynamo::resp::Reply;
 use redynamo::sim::config::Weather;
 use redynamo::sim::world::Crash;
@@ -27,8 +27,14 @@ async fn write_all(world: &World) {
     sleep(Duration::from_secs(2)).await;
 }
 
-fn wish(world: &World, wish: &Wish) {
-    world.node(0).unwrap().0.layout.wish(wish, true).unwrap();
+fn wish(world: &World, wish: &LayoutRequest) {
+    world
+        .node(0)
+        .unwrap()
+        .0
+        .layout
+        .stage_edit(wish, true)
+        .unwrap();
 }
 
 /// A partition with one owner, so that no other node has what its next owner lacks.
@@ -52,12 +58,12 @@ impl Move {
             delay_ms: 50,
             ..Weather::default()
         });
-        let drain = Wish::Join {
+        let drain = LayoutRequest::Join {
             node: cluster.node(0).me,
             weight: Some(0),
             zone: None,
         };
-        cluster.node(1).layout.wish(&drain, true).unwrap();
+        cluster.node(1).layout.stage_edit(&drain, true).unwrap();
         let owner = cluster.node(1).membership().latest().owners(Partition(0))[0];
         let next = if owner == cluster.node(1).me { 1 } else { 2 };
         Move {
@@ -142,11 +148,11 @@ pub fn a_database_gets_more_owners(trial: Trial) -> Verdict {
         let mut config = config(3, 3, 16);
         config.options.sync_interval = Duration::from_secs(3_600);
         let world = started_with(config, trial.seed, trial.plant).await;
-        wish(&world, &Wish::ReplicasOf(Db(0), Some(1)));
+        wish(&world, &LayoutRequest::ReplicasOf(Db(0), Some(1)));
         world.rests(LONG).await.unwrap();
         write_all(&world).await;
         assert_eq!(check::given_back(&world), Ok(()));
-        wish(&world, &Wish::ReplicasOf(Db(0), None));
+        wish(&world, &LayoutRequest::ReplicasOf(Db(0), None));
         world.rests(LONG).await.unwrap();
         world.crash(2, Crash::Kill);
         sleep(Duration::from_secs(5)).await;
@@ -167,7 +173,7 @@ pub fn a_paused_node_is_removed(trial: Trial) -> Verdict {
         write_all(&world).await;
         world.set_paused(3, true);
         sleep(Duration::from_secs(5)).await;
-        wish(&world, &Wish::Remove(world.id(3)));
+        wish(&world, &LayoutRequest::Remove(world.id(3)));
         let (member, removed) = (world.node(1).unwrap().0, world.node(3).unwrap().0);
         while member.membership().settled().member(removed.me).is_some() {
             sleep(Duration::from_millis(50)).await;

@@ -60,7 +60,7 @@ pub fn an_owner_refuses(trial: Trial) -> Verdict {
         };
         let (written, ()) = tokio::join!(cluster.ask(0, STRICT, "SET k v"), fail);
         cluster.kill(0);
-        cluster.world.mend_disk(cluster.order[1]);
+        cluster.world.repair_disk(cluster.order[1]);
         outlives(&cluster, written, 1).await
     })
 }

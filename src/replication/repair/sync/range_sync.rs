@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{Brought, SyncError, Syncs};
 use crate::base::id::{NodeId, Region};
 use crate::env::blocking;
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, SyncRequest};
 use crate::replica::{Comparison, Next, Snapshot, rows_said};
 use crate::replication::repair::throttle::{Work, to_read};
 
@@ -44,11 +44,11 @@ impl Syncs {
                 Next::Done => return Ok(changed),
             };
             let read = to_read(rows_said(&key_ranges));
-            let request = Request::Compare {
+            let request = Request::Sync(SyncRequest::Compare {
                 region,
                 key_ranges,
                 catch_up: work == Work::CatchUp,
-            };
+            });
             let Response::Compared(found) = self.ask_peer(peer, &request).await? else {
                 return Err(SyncError::Away);
             };
@@ -57,7 +57,7 @@ impl Syncs {
             }
             let (rows, bytes) = found.weight();
             self.core.throttle.take_rows(work, rows, bytes + read).await;
-            let rows = comparison.hear(found).ok_or(SyncError::Away)?;
+            let rows = comparison.receive(found).ok_or(SyncError::Away)?;
             changed += Brought {
                 rows: self.merge((peer, region, work), rows, theirs).await?,
                 bytes: bytes as u64,

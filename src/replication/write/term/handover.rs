@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::HeldTerms;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
 use crate::base::timeouts::replication::{CLAIM_GRACE, HANDOVER, HANDOVER_POLL};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, TermRequest};
 
 /// A write that its replicas may still be fetching, until this is dropped.
 pub(in crate::replication) struct SlowWrite(Arc<HeldTerms>, Partition);
@@ -54,7 +54,7 @@ impl HeldTerms {
     }
 
     async fn await_writes_of(&self, node: NodeId, partitions: Vec<Partition>) {
-        let request = Request::Writing(partitions);
+        let request = Request::Term(TermRequest::Writing(partitions));
         let (began, time) = (Instant::now(), CLAIM_GRACE.of(self.core.timeout));
         while began.elapsed() < HANDOVER
             && let Ok(Ok(Response::Terms(busy))) =
@@ -62,7 +62,7 @@ impl HeldTerms {
             && !busy.is_empty()
         {
             let busy = busy.into_iter().map(|(at, _)| any_region(at));
-            self.core.progress.hear(busy);
+            self.core.progress.note_remote(busy);
             sleep(HANDOVER_POLL).await;
         }
     }

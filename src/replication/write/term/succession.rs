@@ -11,14 +11,17 @@ use tokio::time::timeout;
 
 use super::HeldTerms;
 use crate::base::id::{Db, NodeId, Partition, Region, Term};
-use crate::peer::{Request, Response};
+use crate::peer::{Request, Response, TermRequest};
 use crate::replication::quorum::to_meet_all;
 
 impl HeldTerms {
     /// Stores the latest terms that `peer` knows. Says whether it told them, which an amnesiac does not; `None` without an answer.
     pub async fn learn_from(&self, peer: NodeId, partitions: &[Partition]) -> Option<bool> {
         let claim_nothing = partitions.iter().map(|at| (*at, Term::NONE)).collect();
-        let call = self.core.env.call(peer, &Request::Claim(claim_nothing));
+        let call = self
+            .core
+            .env
+            .call(peer, &Request::Term(TermRequest::Claim(claim_nothing)));
         match timeout(self.core.timeout, call).await.ok()?.ok()? {
             Response::Terms(terms) => {
                 let (_, ticket) = self.core.replica.terms().grant(&terms).ok()?;
